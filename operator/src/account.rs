@@ -19,7 +19,8 @@ use crate::kinds::Kind;
 use crate::ssa::{self, Controller};
 use crate::{lookup, namespace_and_name};
 
-/// Requeue interval while the cluster is missing. Its creation triggers no reconcile.
+/// Requeue interval while the referenced RelayCluster is missing. Creating the RelayCluster does
+/// not trigger a reconcile of the resources that reference it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Requeue interval when there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
@@ -30,30 +31,30 @@ pub async fn reconcile(
     context: Arc<Context>,
 ) -> Result<Action, Error> {
     let before = account.status.clone().unwrap_or_default().conditions;
-    check(&*account, &account.spec.cluster_ref, &before, &context).await
+    report_missing_cluster(&*account, &account.spec.cluster_ref, &before, &context).await
 }
 
 /// Updates an EventSink's status if its cluster does not exist.
 pub async fn reconcile_sink(sink: Arc<EventSink>, context: Arc<Context>) -> Result<Action, Error> {
     let before = sink.status.clone().unwrap_or_default().conditions;
-    check(&*sink, &sink.spec.cluster_ref, &before, &context).await
+    report_missing_cluster(&*sink, &sink.spec.cluster_ref, &before, &context).await
 }
 
-async fn check<K: Kind<Scope = NamespaceResourceScope>>(
+async fn report_missing_cluster<K: Kind<Scope = NamespaceResourceScope>>(
     object: &K,
     reference: &ClusterRef,
     before: &[Condition],
     context: &Context,
 ) -> Result<Action, Error> {
-    let (home, cluster) = resolve_cluster_ref(reference, object.namespace());
-    if lookup::cluster(&context.client, &home, &cluster)
+    let (cluster_namespace, cluster) = resolve_cluster_ref(reference, object.namespace());
+    if lookup::cluster(&context.client, &cluster_namespace, &cluster)
         .await?
         .is_some()
     {
         return Ok(Action::requeue(IDLE_INTERVAL));
     }
     let generation = object.meta().generation;
-    let updated = missing_cluster_conditions(before, generation, (&home, &cluster));
+    let updated = missing_cluster_conditions(before, generation, (&cluster_namespace, &cluster));
     if let Some(conditions) = updated {
         let status = json!({"observedGeneration": generation, "conditions": conditions});
         let (namespace, name) = namespace_and_name(object)?;

@@ -1,5 +1,5 @@
-//! RelayCluster controller: manages the CA, the sealing key, the node image and the aggregate
-//! status of all pools.
+//! RelayCluster controller: manages the CA, the sealing key (which encrypts secrets sent to nodes),
+//! the node image and the aggregate status of all pools.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
 use crate::error::Error;
-use crate::pool::maintenance::Schedule;
+use crate::pool::maintenance::MaintenanceSchedule;
 use crate::pool::status::{PoolState, aggregate};
 use crate::pool::{image_of, list_in_cluster};
 use crate::queue_pool::{self, declared_hash, leftover};
@@ -48,21 +48,21 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         })
         .await?;
     let counts = [
-        count(edge.iter().map(|pool| {
+        sum_node_counts(edge.iter().map(|pool| {
             let ready = pool
                 .status
                 .as_ref()
                 .map_or(0, |status| status.ready_replicas);
             (ready, pool.spec.replicas)
         })),
-        count(queue.iter().map(|pool| {
+        sum_node_counts(queue.iter().map(|pool| {
             let ready = pool
                 .status
                 .as_ref()
                 .map_or(0, |status| status.ready_replicas);
             (ready, pool.spec.replicas)
         })),
-        count(delivery.iter().map(|pool| {
+        sum_node_counts(delivery.iter().map(|pool| {
             let ready = pool
                 .status
                 .as_ref()
@@ -94,7 +94,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         pools.extend(edge.iter().map(PoolState::from_pool));
         aggregate(&cluster, &pools, &mut conditions);
     }
-    let schedule = Schedule::evaluate(&cluster, Timestamp::now());
+    let schedule = MaintenanceSchedule::evaluate(&cluster, Timestamp::now());
     schedule.report(&mut conditions);
     report_invalid(&cluster, &mut conditions);
     conditions.summarize();
@@ -106,18 +106,20 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         "caNotAfter": ends.map(|ends| ends.to_string()),
         "edge": show(counts[0]), "queue": show(counts[1]), "delivery": show(counts[2]),
     });
-    if let Some(next) = schedule.next {
+    if let Some(next) = schedule.next_opening {
         status["nextMaintenanceWindow"] = json!(next.to_string());
     }
     let api: Api<RelayCluster> = Api::namespaced(context.client.clone(), namespace);
     ssa::apply_status(&api, Controller::Cluster, name, &ca.with_rotation(status)).await?;
     let waits = context.cache::<internal_ca::RotationWaits>();
     let waited = waits.record(format!("{namespace}/{name}"), &ca, Instant::now());
-    let pause = schedule.limit(ca.requeue(RESYNC_INTERVAL, waited), Timestamp::now());
+    let pause =
+        schedule.cap_requeue_delay(ca.requeue_delay(RESYNC_INTERVAL, waited), Timestamp::now());
     Ok(Action::requeue(pause))
 }
 
-/// Sets `Ready` from the ready and declared nodes of the edge, queue and delivery pools.
+/// Sets the `Ready` condition from the ready and desired node counts of the edge, queue and
+/// delivery pools.
 fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut Conditions<'_>) {
     let text = format!(
         "edge {}/{}, queue {}/{}, delivery {}/{} ready",
@@ -137,23 +139,23 @@ fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut
     }
 }
 
-/// Clears `Ready` if the spec is invalid. Nodes keep their previous config then, so their readiness
-/// does not show the problem.
+/// Sets `Ready` to `False` if the spec is invalid. Nodes keep their previous config then, so their
+/// readiness does not show the problem.
 fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
-    let of = ResourceId {
+    let resource_id = ResourceId {
         namespace: "",
         name: "",
         generation: 0,
     };
-    if let Err(faults) = encode::relay_cluster(of, &cluster.spec) {
+    if let Err(faults) = encode::relay_cluster(resource_id, &cluster.spec) {
         let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
         let text = format!("no configuration reaches the nodes: {}", faults.join("; "));
         conditions.set("Ready", false, Reason::Invalid, text);
     }
 }
 
-/// Clears `Ready` if a paused cluster has a pending change. Pausing also bumps the generation, so
-/// only the pods can show this.
+/// Sets `Ready` to `False` if a paused cluster's pods do not have the desired template hash.
+/// Pausing also bumps the generation, so only the pods can show a pending change.
 fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
     let mut hashes = pods
         .iter()
@@ -171,7 +173,7 @@ fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
 async fn reconcile_ca_and_sealing_key(
     context: &Context,
     cluster: &RelayCluster,
-) -> Result<internal_ca::Status, Error> {
+) -> Result<internal_ca::CaStatus, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
     let outlives = leftover::must_drain_queue(context, namespace, name).await?;
@@ -180,7 +182,8 @@ async fn reconcile_ca_and_sealing_key(
         .transpose()?;
     let mut owner = cluster.clone();
     if outlives {
-        // In this case the CA and the sealing key are deleted with the queue.
+        // The queue must drain after the RelayCluster is deleted, so retain the CA and the sealing
+        // key. They are deleted with the queue.
         owner.spec.deletion_policy = Retention::Retain;
     }
     let ca = internal_ca::reconcile(context, &owner, declared).await?;
@@ -192,7 +195,7 @@ async fn reconcile_ca_and_sealing_key(
 
 /// Sums the ready and desired nodes of several pools. A surplus in one pool does not offset a
 /// shortfall in another.
-fn count(pools: impl Iterator<Item = (i32, i32)>) -> (i32, i32) {
+fn sum_node_counts(pools: impl Iterator<Item = (i32, i32)>) -> (i32, i32) {
     pools.fold((0, 0), |all, (ready, desired)| {
         (all.0 + ready.min(desired), all.1 + desired)
     })
@@ -225,13 +228,13 @@ mod tests {
         ] {
             let mut conditions = Conditions::new(&[], Some(2), Timestamp::UNIX_EPOCH);
             report_unapplied(&pods, &hash(spec), &mut conditions);
-            assert_eq!(conditions.is_not("Ready"), pending);
+            assert_eq!(conditions.is_false("Ready"), pending);
         }
     }
 
     #[test]
     fn surplus_nodes_do_not_offset_another_pool() {
-        assert_eq!(count([(4, 2), (0, 2)].into_iter()), (2, 4));
+        assert_eq!(sum_node_counts([(4, 2), (0, 2)].into_iter()), (2, 4));
     }
 
     #[test]
@@ -255,7 +258,7 @@ mod tests {
             conditions.set("Ready", true, Reason::AsDeclared, "all pods are ready");
             report_invalid(&RelayCluster::new("postroad", spec), &mut conditions);
             conditions.summarize();
-            assert_eq!(conditions.is("Stalled"), refused);
+            assert_eq!(conditions.is_true("Stalled"), refused);
         }
     }
 }

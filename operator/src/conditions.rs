@@ -15,9 +15,9 @@ const MESSAGE_BYTES_MAX: usize = 8192;
 /// Suffix of truncated text.
 const ELLIPSIS: &str = "…";
 
-/// Reasons that need human action. Others may be transient: resources are applied in any order, and
-/// quotas free up.
-const STALLED: [Reason; 10] = [
+/// Condition reasons that need human action and set `Stalled`. Other reasons may be transient:
+/// resources are applied in any order, and quotas free up.
+const STALLED_REASONS: [Reason; 10] = [
     Reason::ContainerNotCreated,
     Reason::CrashLoop,
     Reason::ImageNotLoaded,
@@ -29,7 +29,8 @@ const STALLED: [Reason; 10] = [
     Reason::VolumeCannotGrow,
     Reason::VolumeNotBound,
 ];
-const PROGRESSING: [Reason; 3] = [Reason::Working, Reason::PodsNotReady, Reason::NotItsTurn];
+const PROGRESSING_REASONS: [Reason; 3] =
+    [Reason::Working, Reason::PodsNotReady, Reason::NotItsTurn];
 
 impl Reason {
     /// Returns the reason as written in the status.
@@ -76,7 +77,7 @@ impl<'a> Conditions<'a> {
     }
 
     /// Sets a condition to `Unknown`.
-    pub fn unknown(&mut self, type_: &str, reason: Reason, message: impl Into<String>) {
+    pub fn set_unknown(&mut self, type_: &str, reason: Reason, message: impl Into<String>) {
         self.put(
             type_,
             ConditionStatus::Unknown,
@@ -108,7 +109,7 @@ impl<'a> Conditions<'a> {
     }
 
     /// Appends to the message of a condition that has been set.
-    pub fn append(&mut self, type_: &str, text: &str) {
+    pub fn append_message(&mut self, type_: &str, text: &str) {
         if let Some(stated) = find(&self.after, type_).cloned() {
             let message = format!("{}; {text}", stated.message);
             self.put(type_, stated.status, stated.reason, message);
@@ -116,14 +117,14 @@ impl<'a> Conditions<'a> {
     }
 
     /// Returns whether the condition has been set to `True`.
-    pub fn is(&self, type_: &str) -> bool {
+    pub fn is_true(&self, type_: &str) -> bool {
         let mut stated = self.after.iter();
         stated
             .any(|condition| condition.type_ == type_ && condition.status == ConditionStatus::True)
     }
 
     /// Returns whether the condition has been set to `False`.
-    pub fn is_not(&self, type_: &str) -> bool {
+    pub fn is_false(&self, type_: &str) -> bool {
         let mut stated = self.after.iter();
         stated
             .any(|condition| condition.type_ == type_ && condition.status == ConditionStatus::False)
@@ -148,16 +149,16 @@ impl<'a> Conditions<'a> {
             }
             match self.before.iter().find(|old| old.type_ == *type_) {
                 Some(old) => self.after.push(old.clone()),
-                None => self.unknown(type_, Reason::NotLookedAt, "not looked at yet"),
+                None => self.set_unknown(type_, Reason::NotLookedAt, "not looked at yet"),
             }
         }
         self.after.sort_by(|a, b| a.type_.cmp(&b.type_));
         self.after
     }
 
-    /// Sets `Reconciling` and `Stalled`, and `Progressing` and `Degraded` unless the caller did.
-    /// Call it after `Ready` is final. kstatus, which Helm 4 and Flux use for waiting, reads the
-    /// first two.
+    /// Derives `Reconciling` and `Stalled` from `Ready`, and also `Progressing` and `Degraded`
+    /// unless the caller has set them. Call it after `Ready` is final. Helm 4 and Flux wait on
+    /// `Reconciling` and `Stalled` through the kstatus library.
     pub fn summarize(&mut self) {
         // Only a paused pool leaves `Ready` unset. The previous value is still valid for the same
         // generation.
@@ -169,12 +170,12 @@ impl<'a> Conditions<'a> {
             return self.summarize();
         };
         let is = |reasons: &[Reason]| reasons.iter().any(|one| one.text() == ready.reason);
-        let stalled = is(&STALLED);
+        let stalled = is(&STALLED_REASONS);
         let failed = stalled || is(&[Reason::Rejected]);
         for (type_, holds, overrides) in [
             ("Stalled", stalled, true),
             ("Reconciling", ready.status != True && !stalled, true),
-            ("Progressing", is(&PROGRESSING), false),
+            ("Progressing", is(&PROGRESSING_REASONS), false),
             ("Degraded", failed, failed),
         ] {
             if overrides || find(&self.after, type_).is_none() {
@@ -192,8 +193,8 @@ impl<'a> Conditions<'a> {
     }
 }
 
-/// Prepares the message of a condition or an event: hides keys, then calls [`escape`]. Messages
-/// quote tenants, name servers and containers.
+/// Prepares the message of a condition or an event: redacts private keys, then calls [`escape`].
+/// Messages quote untrusted text from tenants, name servers and containers.
 pub fn sanitize(text: &str, bytes_max: usize) -> String {
     // A user may have pasted a private key into a name field.
     escape(&keys::redact_keys(text), bytes_max)
@@ -262,7 +263,7 @@ mod tests {
 
         let mut third = Conditions::new(&second, Some(2), at(30));
         third.set("Ready", true, Reason::AsDeclared, "2 of 2");
-        assert!(third.is("Ready"));
+        assert!(third.is_true("Ready"));
         let third = third.finish(&[]);
         assert_eq!(third[0].last_transition_time, "1970-01-01T00:00:30Z");
     }
@@ -304,7 +305,7 @@ mod tests {
             conditions.set("Ready", reason == Reason::AsDeclared, reason, "why");
             conditions.summarize();
             let mut holding = vec!["Stalled", "Reconciling", "Progressing", "Degraded"];
-            holding.retain(|type_| conditions.is(type_));
+            holding.retain(|type_| conditions.is_true(type_));
             assert_eq!(holding.join(" "), expected, "{reason:?}");
         }
     }
@@ -317,8 +318,8 @@ mod tests {
         for (generation, waits) in [(1, false), (2, true)] {
             let mut next = Conditions::new(&first, Some(generation), Timestamp::UNIX_EPOCH);
             next.summarize();
-            assert_eq!(next.is("Reconciling"), waits);
-            assert_eq!(next.is_not("Ready"), waits);
+            assert_eq!(next.is_true("Reconciling"), waits);
+            assert_eq!(next.is_false("Ready"), waits);
         }
     }
 }

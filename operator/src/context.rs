@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::conditions::sanitize;
 use crate::error::{Backoff, Error};
-use crate::index::Index;
+use crate::index::ResourceIndex;
 use crate::names;
 
 /// Lifetime of the operator's client certificates. They are renewed at half of it.
@@ -39,28 +39,29 @@ pub struct Context {
     pub node_image: String,
     /// Architectures on which nodes may run; empty for any.
     pub node_architectures: Vec<String>,
-    /// See [`crate::settings::Run::test_clock`].
+    /// Whether test annotations may speed up the clock. See [`crate::settings::Run::test_clock`].
     pub test_clock: bool,
     /// Backoff state for failed reconciles.
     pub backoff: Backoff,
-    /// Writes events.
+    /// Publishes Kubernetes events.
     recorder: Recorder,
     /// Directory of the operator's client certificates, with one subdirectory per cluster.
     state_dir: PathBuf,
     queues: Mutex<HashMap<String, CachedQueueClient>>,
-    /// All RelayDomains and signing keys.
-    pub index: Index,
+    /// In-memory caches of the watched resources, such as RelayDomains and DkimKeys.
+    pub index: ResourceIndex,
     caches: Caches,
     /// DNS clients, keyed by a cluster's resolver list.
     authorities: Mutex<HashMap<Vec<String>, Arc<AuthoritativeResolver>>>,
 }
 
-/// At most one value of each type. There are only a few, so a list is enough.
+/// A type map for the controllers' caches, with at most one value per type. There are only a few,
+/// so a list is enough.
 #[derive(Default)]
 struct Caches(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
 
 impl Caches {
-    fn of_type<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+    fn get_or_default<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut all = self.0.lock();
         if let Some(found) = all.iter().find_map(|one| one.clone().downcast::<T>().ok()) {
             return found;
@@ -80,7 +81,8 @@ struct CachedQueueClient {
 }
 
 impl Context {
-    /// Creates the context. `state` is an empty directory for keys.
+    /// Creates the context. `state` is an empty directory for the operator's client certificates
+    /// and keys.
     pub fn new(
         client: Client,
         node_image: String,
@@ -88,7 +90,7 @@ impl Context {
         test_clock: bool,
         recorder: Recorder,
         state: PathBuf,
-        index: Index,
+        index: ResourceIndex,
     ) -> Context {
         Context {
             client,
@@ -108,7 +110,7 @@ impl Context {
     /// The state that a controller keeps between reconciles, created empty on first use. Each
     /// controller defines a type of its own for it, so the context depends on no controller.
     pub fn cache<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        self.caches.of_type()
+        self.caches.get_or_default()
     }
 
     /// Returns the DNS client for a cluster's resolvers, or for the system resolvers if the list is
@@ -138,7 +140,7 @@ impl Context {
     }
 
     /// Returns a queue client with the operator role.
-    pub fn queue(
+    pub fn queue_client(
         &self,
         namespace: &str,
         cluster: &str,
@@ -159,7 +161,7 @@ impl Context {
         let problem = |error: std::io::Error| {
             Error::Queue(format!("cannot write {}: {error}", dir.display()))
         };
-        // The directory holds a private key.
+        // Make the directory private to the owner, because it holds a private key.
         let mut private = std::fs::DirBuilder::new();
         private
             .recursive(true)
@@ -197,7 +199,7 @@ impl Context {
     }
 
     /// Publishes a Normal event on the object.
-    pub async fn info<K: Resource<DynamicType = ()>>(
+    pub async fn publish_info<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
@@ -207,7 +209,7 @@ impl Context {
     }
 
     /// Publishes a Warning event on the object.
-    pub async fn warn<K: Resource<DynamicType = ()>>(
+    pub async fn publish_warning<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
@@ -249,9 +251,12 @@ mod tests {
     #[test]
     fn each_type_has_one_cache() {
         let caches = Caches::default();
-        let (number, text) = (caches.of_type::<u32>(), caches.of_type::<String>());
-        assert!(Arc::ptr_eq(&number, &caches.of_type()));
-        assert!(Arc::ptr_eq(&text, &caches.of_type()));
+        let (number, text) = (
+            caches.get_or_default::<u32>(),
+            caches.get_or_default::<String>(),
+        );
+        assert!(Arc::ptr_eq(&number, &caches.get_or_default()));
+        assert!(Arc::ptr_eq(&text, &caches.get_or_default()));
     }
 
     #[test]

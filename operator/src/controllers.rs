@@ -26,7 +26,7 @@ use crate::error::Error;
 use crate::index;
 use crate::names::Component;
 use crate::watch_mapping::{
-    self, ClusterKey, of_same_cluster, of_same_cluster_by, relevant_to_domains,
+    self, ClusterKey, relevant_to_domains, same_cluster_mapper, same_cluster_mapper_by,
 };
 use crate::{account, cluster, config, domain, kinds, names, node_pool, pki, queue_pool, ssa};
 
@@ -45,13 +45,13 @@ const WATCH_SECONDS: u32 = 200;
 /// Runs all controllers until `stop` is cancelled, then lets running reconciles finish.
 pub async fn run(
     client: Client,
-    context: impl FnOnce(index::Index) -> Context,
+    context: impl FnOnce(index::ResourceIndex) -> Context,
     namespace: Option<String>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let watches = Watches { client, namespace };
-    kinds::check(&watches.api()).await?;
-    let kinds = index::Kinds {
+    kinds::require_crds(&watches.api()).await?;
+    let kinds = index::WatchedApis {
         domains: watches.api(),
         keys: watches.api(),
         accounts: kinds::if_installed(watches.api()).await,
@@ -66,11 +66,12 @@ pub async fn run(
     let of_type = |type_: &str| watches.managed().fields(&format!("type={type_}"));
     let its_cluster = |secret: Secret| {
         let cluster = secret.labels().get(names::CLUSTER)?.clone();
-        reference(&cluster, secret.namespace())
+        cluster_object_ref(&cluster, secret.namespace())
     };
     let clusters = watches
         .controller::<RelayCluster>()
-        // The trust bundle has no owner while a queue may need it after the cluster is deleted.
+        // Map ConfigMaps to their cluster by label. The trust bundle has no owner while a queue may
+        // need it after the cluster is deleted.
         .watches(
             watches.api::<ConfigMap>(),
             watches.managed(),
@@ -78,7 +79,7 @@ pub async fn run(
                 let labels = file.labels();
                 let cluster = labels.get(names::CLUSTER)?;
                 let of_cluster = !labels.contains_key(names::POOL);
-                reference(cluster, file.namespace()).filter(|_| of_cluster)
+                cluster_object_ref(cluster, file.namespace()).filter(|_| of_cluster)
             },
         )
         // A CA or sealing key that outlives its cluster has no owner. Watch them so that a deleted
@@ -92,17 +93,17 @@ pub async fn run(
         .watches(
             watches.api::<EdgePool>(),
             watches.all(),
-            |pool: EdgePool| reference(&pool.spec.cluster_ref.name, pool.namespace()),
+            |pool: EdgePool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         )
         .watches(
             watches.api::<QueuePool>(),
             watches.all(),
-            |pool: QueuePool| reference(&pool.spec.cluster_ref.name, pool.namespace()),
+            |pool: QueuePool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         )
         .watches(
             watches.api::<DeliveryPool>(),
             watches.all(),
-            |pool: DeliveryPool| reference(&pool.spec.cluster_ref.name, pool.namespace()),
+            |pool: DeliveryPool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         );
     let controller_id = ssa::Controller::Cluster;
     let clusters = run_controller(
@@ -117,7 +118,7 @@ pub async fn run(
         .reconcile_all_on(declared)
         .watches(watches.api::<Pod>(), watches.managed(), |pod: Pod| {
             let cluster = pod.labels().get(names::CLUSTER)?.clone();
-            reference(&cluster, pod.namespace())
+            cluster_object_ref(&cluster, pod.namespace())
         });
     let controller_id = ssa::Controller::Config;
     let configs = run_controller(
@@ -132,7 +133,7 @@ pub async fn run(
         .concurrency(DOMAIN_CONCURRENCY)
         .debounce(DEBOUNCE);
     let keys = watches.controller::<RelayDomain>().with_config(keys);
-    let woken = of_same_cluster_by(
+    let on_cluster_change = same_cluster_mapper_by(
         keys.store(),
         config::cluster_of,
         cluster_key,
@@ -141,17 +142,17 @@ pub async fn run(
     let keys = keys.owns(watches.api::<DkimKey>(), watches.all()).watches(
         watches.api::<RelayCluster>(),
         watches.all(),
-        woken,
+        on_cluster_change,
     );
     let controller_id = ssa::Controller::Domain;
     let keys = run_controller(controller_id, keys, &context, &stop, |object, context| {
         Box::pin(domain::reconcile(object, context))
     });
-    let accounts = accounts(&watches, &context, &stop);
-    let sinks = sinks(&watches, &context, &stop);
-    let edges = edges(&watches, &context, &stop);
-    let deliveries = deliveries(&watches, &context, &stop);
-    let queues = queues(&watches, &context, &stop);
+    let accounts = run_account_controller(&watches, &context, &stop);
+    let sinks = run_sink_controller(&watches, &context, &stop);
+    let edges = run_edge_controller(&watches, &context, &stop);
+    let deliveries = run_delivery_controller(&watches, &context, &stop);
+    let queues = run_queue_controller(&watches, &context, &stop);
     let left = queue_pool::leftover::run(watches.api(), context.clone(), stop.clone());
     tokio::join!(
         clusters, configs, accounts, sinks, edges, deliveries, queues, keys, left
@@ -161,7 +162,11 @@ pub async fn run(
 
 /// Runs the controller that reports accounts whose cluster is missing. Acceptance is decided in
 /// `config`.
-async fn accounts(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_account_controller(
+    watches: &Watches,
+    context: &Arc<Context>,
+    stop: &CancellationToken,
+) {
     if !context.index.has_accounts {
         return kinds::restart_when_installed(&watches.api::<SubmissionAccount>(), stop).await;
     }
@@ -174,7 +179,7 @@ async fn accounts(watches: &Watches, context: &Arc<Context>, stop: &Cancellation
 }
 
 /// Runs the controller that reports EventSinks whose cluster is missing.
-async fn sinks(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_sink_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     if !context.index.has_sinks {
         return kinds::restart_when_installed(&watches.api::<EventSink>(), stop).await;
     }
@@ -186,16 +191,20 @@ async fn sinks(watches: &Watches, context: &Arc<Context>, stop: &CancellationTok
     .await;
 }
 
-async fn edges(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_edge_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     let edges = watches.controller::<EdgePool>();
-    let woken = of_same_cluster(edges.store(), edge_home, cluster_key);
+    let on_cluster_change = same_cluster_mapper(edges.store(), edge_cluster_key, cluster_key);
     // Edges switch to another queue when theirs is being removed.
-    let moved = of_same_cluster(edges.store(), edge_home, queue_home);
+    let moved = same_cluster_mapper(edges.store(), edge_cluster_key, queue_cluster_key);
     let edges = edges
         .owns(watches.api::<Deployment>(), watches.managed())
         .owns(watches.api::<Service>(), watches.managed())
         .owns(watches.api::<Secret>(), watches.managed())
-        .watches(watches.api::<RelayCluster>(), watches.all(), woken)
+        .watches(
+            watches.api::<RelayCluster>(),
+            watches.all(),
+            on_cluster_change,
+        )
         .watches(watches.api::<QueuePool>(), watches.all(), moved);
     let controller_id = ssa::Controller::EdgePool;
     run_controller(controller_id, edges, context, stop, |object, context| {
@@ -204,15 +213,22 @@ async fn edges(watches: &Watches, context: &Arc<Context>, stop: &CancellationTok
     .await;
 }
 
-async fn deliveries(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
-    let home = |pool: &DeliveryPool| watch_mapping::home(pool, &pool.spec.cluster_ref);
+async fn run_delivery_controller(
+    watches: &Watches,
+    context: &Arc<Context>,
+    stop: &CancellationToken,
+) {
+    let home = |pool: &DeliveryPool| watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref);
     let deliveries = watches.controller::<DeliveryPool>();
-    let woken = of_same_cluster(deliveries.store(), home, cluster_key);
-    // Delivery nodes are configured with the edges' names.
-    let named = of_same_cluster(deliveries.store(), home, edge_home);
-    // The queue determines whether delivery nodes must outlive their pool.
-    let needed = of_same_cluster(deliveries.store(), home, queue_home);
-    // These objects have no owner when they may need to outlive their pool.
+    let on_cluster_change = same_cluster_mapper(deliveries.store(), home, cluster_key);
+    // Reconcile when an EdgePool changes, because delivery nodes are configured with the edges'
+    // names.
+    let named = same_cluster_mapper(deliveries.store(), home, edge_cluster_key);
+    // Reconcile when a QueuePool changes, because the queue determines whether delivery nodes must
+    // outlive their pool.
+    let needed = same_cluster_mapper(deliveries.store(), home, queue_cluster_key);
+    // Map Deployments and Secrets to their pool by label. They have no owner when they may need to
+    // outlive the pool.
     let deliveries = deliveries
         .watches(
             watches.api::<Deployment>(),
@@ -220,7 +236,11 @@ async fn deliveries(watches: &Watches, context: &Arc<Context>, stop: &Cancellati
             delivery_pool_of,
         )
         .watches(watches.api::<Secret>(), watches.managed(), delivery_pool_of)
-        .watches(watches.api::<RelayCluster>(), watches.all(), woken)
+        .watches(
+            watches.api::<RelayCluster>(),
+            watches.all(),
+            on_cluster_change,
+        )
         .watches(watches.api::<EdgePool>(), watches.all(), named)
         .watches(watches.api::<QueuePool>(), watches.all(), needed);
     let controller_id = ssa::Controller::DeliveryPool;
@@ -234,17 +254,22 @@ async fn deliveries(watches: &Watches, context: &Arc<Context>, stop: &Cancellati
     .await;
 }
 
-async fn queues(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_queue_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     let queues = watches.controller::<QueuePool>();
-    let woken = of_same_cluster(queues.store(), queue_home, cluster_key);
+    let on_cluster_change = same_cluster_mapper(queues.store(), queue_cluster_key, cluster_key);
     let queues = queues
         .owns(watches.api::<Pod>(), watches.managed())
         .owns(watches.api::<Service>(), watches.managed())
-        .watches(watches.api::<RelayCluster>(), watches.all(), woken)
+        .watches(
+            watches.api::<RelayCluster>(),
+            watches.all(),
+            on_cluster_change,
+        )
         .watches(
             watches.api::<PersistentVolumeClaim>(),
             watches.managed(),
-            // Claims outlive their pool, so they have no owner.
+            // PersistentVolumeClaims outlive their pool, so they have no owner and are mapped by
+            // label.
             |claim: PersistentVolumeClaim| {
                 let pool = ObjectRef::new(claim.labels().get(names::POOL)?);
                 Some(pool.within(&claim.namespace()?))
@@ -266,19 +291,19 @@ fn delivery_pool_of<K: ResourceExt>(object: K) -> Option<ObjectRef<DeliveryPool>
     Some(pool.within(&object.namespace()?))
 }
 
-fn edge_home(pool: &EdgePool) -> ClusterKey {
-    watch_mapping::home(pool, &pool.spec.cluster_ref)
+fn edge_cluster_key(pool: &EdgePool) -> ClusterKey {
+    watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref)
 }
 
-fn queue_home(pool: &QueuePool) -> ClusterKey {
-    watch_mapping::home(pool, &pool.spec.cluster_ref)
+fn queue_cluster_key(pool: &QueuePool) -> ClusterKey {
+    watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref)
 }
 
 fn cluster_key(cluster: &RelayCluster) -> ClusterKey {
     (cluster.namespace().unwrap_or_default(), cluster.name_any())
 }
 
-fn reference(cluster: &str, namespace: Option<String>) -> Option<ObjectRef<RelayCluster>> {
+fn cluster_object_ref(cluster: &str, namespace: Option<String>) -> Option<ObjectRef<RelayCluster>> {
     Some(ObjectRef::new(cluster).within(&namespace?))
 }
 
@@ -346,12 +371,12 @@ async fn run_controller<K>(
         + 'static,
 {
     let kind = K::kind(&()).into_owned();
-    crate::telemetry::start_controller(&kind);
+    crate::telemetry::init_controller_metrics(&kind);
     let once = move |object: Arc<K>, context: Arc<Context>| async move {
         if object.meta().deletion_timestamp.is_some() && !controller_id.handles_deletion() {
             return Ok(Action::await_change());
         }
-        let key = key(controller_id, &*object);
+        let key = backoff_key(controller_id, &*object);
         let outcome = reconcile(object, context.clone()).await;
         metrics::counter!("postroad_operator_reconciliations_total", "kind" => K::kind(&()).into_owned(), "outcome" => if outcome.is_ok() { "done" } else { "failed" }).increment(1);
         if outcome.is_ok() {
@@ -360,10 +385,10 @@ async fn run_controller<K>(
         outcome
     };
     let failed = move |object: Arc<K>, error: &Error, context: Arc<Context>| {
-        let key = key(controller_id, &*object);
-        let pause = context.backoff.failed(&key, rand::random());
+        let key = backoff_key(controller_id, &*object);
+        let pause = context.backoff.record_failure(&key, rand::random());
         match error {
-            Error::NotYet(text) => tracing::info!(object = key, "{text}"),
+            Error::DependencyPending(text) => tracing::info!(object = key, "{text}"),
             error => {
                 tracing::warn!(object = key, %error, again_in = ?pause, "reconcile failed")
             }
@@ -382,7 +407,7 @@ async fn run_controller<K>(
                 Err(controller::Error::ObjectNotFound(gone)) if kind == "RelayCluster" => {
                     crate::telemetry::forget_cluster(gone.namespace.as_deref(), &gone.name);
                 }
-                // Reconcile errors were already logged above.
+                // Reconcile errors were already logged by the error policy.
                 Err(error) => tracing::debug!(kind, %error, "a controller's turn ended"),
                 Ok(_) => {}
             }
@@ -393,7 +418,10 @@ async fn run_controller<K>(
 
 /// Returns an object's backoff key. It includes the controller, because two controllers reconcile
 /// RelayClusters and fail independently.
-fn key<K: Resource<DynamicType = ()>>(controller_id: ssa::Controller, object: &K) -> String {
+fn backoff_key<K: Resource<DynamicType = ()>>(
+    controller_id: ssa::Controller,
+    object: &K,
+) -> String {
     let meta = object.meta();
     format!(
         "{}: {} {}/{}",
@@ -414,9 +442,9 @@ mod tests {
     fn backoff_is_tracked_per_controller() {
         let cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         let backoff = crate::error::Backoff::default();
-        let failing = key(ssa::Controller::Config, &cluster);
-        let first = backoff.failed(&failing, 0.5);
-        backoff.reset(&key(ssa::Controller::Cluster, &cluster));
-        assert!(backoff.failed(&failing, 0.5) > first);
+        let failing = backoff_key(ssa::Controller::Config, &cluster);
+        let first = backoff.record_failure(&failing, 0.5);
+        backoff.reset(&backoff_key(ssa::Controller::Cluster, &cluster));
+        assert!(backoff.record_failure(&failing, 0.5) > first);
     }
 }

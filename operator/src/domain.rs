@@ -12,7 +12,7 @@ use kube::runtime::controller::Action;
 use parking_lot::Mutex;
 use resource::{
     CHALLENGE_LABEL, Condition, DnsPurpose, DnsRecord, DnsState, DomainOwnership, EVERY_DOMAIN,
-    RelayCluster, RelayDomain, apex, challenge,
+    RelayCluster, RelayDomain, apex, challenge_txt_value,
 };
 use serde_json::json;
 
@@ -43,12 +43,13 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 struct NamespaceLimiter(Mutex<HashMap<String, Arc<()>>>);
 
 impl NamespaceLimiter {
-    /// Acquires a permit, which is released on drop. Returns `None` at the namespace's limit.
-    fn take(&self, namespace: &str) -> Option<Arc<()>> {
+    /// Acquires a permit to run one reconcile in `namespace`, released on drop. Returns `None` if
+    /// the namespace is at its concurrency limit.
+    fn try_acquire(&self, namespace: &str) -> Option<Arc<()>> {
         let mut all = self.0.lock();
-        all.retain(|_, turns| Arc::strong_count(turns) > 1);
-        let turns = all.entry(namespace.to_owned()).or_default();
-        (Arc::strong_count(turns) <= NAMESPACE_CONCURRENCY).then(|| turns.clone())
+        all.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let permits = all.entry(namespace.to_owned()).or_default();
+        (Arc::strong_count(permits) <= NAMESPACE_CONCURRENCY).then(|| permits.clone())
     }
 }
 
@@ -56,17 +57,19 @@ impl NamespaceLimiter {
 pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
     let Some(_turn) = context
         .cache::<NamespaceLimiter>()
-        .take(namespace_and_name(&*domain)?.0)
+        .try_acquire(namespace_and_name(&*domain)?.0)
     else {
-        // Add jitter, so that retries keep the free permits busy and do not all arrive together.
+        // Add jitter, so that retries keep the namespace's reconcile capacity in use and do not all
+        // arrive together.
         let spread = min_resync_interval(context.index.domains.len()) / RECONCILES_PER_SECOND;
         return Ok(Action::requeue(
             BUSY_RETRY_DELAY + spread.mul_f64(rand::random()),
         ));
     };
-    let (home, cluster) = cluster_of(&domain);
-    let Some(cluster) = lookup::cluster(&context.client, &home, &cluster).await? else {
-        report_missing_cluster(&context, &domain, (&home, &cluster)).await?;
+    let (cluster_namespace, cluster) = cluster_of(&domain);
+    let Some(cluster) = lookup::cluster(&context.client, &cluster_namespace, &cluster).await?
+    else {
+        report_missing_cluster(&context, &domain, (&cluster_namespace, &cluster)).await?;
         return Ok(Action::requeue(RETRY_INTERVAL));
     };
     if cluster.spec.paused || domain.metadata.deletion_timestamp.is_some() {
@@ -116,10 +119,10 @@ async fn report_missing_cluster(
 pub fn missing_cluster_conditions(
     before: &[Condition],
     generation: Option<i64>,
-    (home, cluster): (&str, &str),
+    (cluster_namespace, cluster): (&str, &str),
 ) -> Option<Vec<Condition>> {
     let text = format!(
-        "there is no RelayCluster {home}/{cluster}: apply one, or name another in clusterRef"
+        "there is no RelayCluster {cluster_namespace}/{cluster}: apply one, or name another in clusterRef"
     );
     if find(before, "Accepted").is_some_and(|old| has_message(old, &text)) {
         return None;
@@ -154,7 +157,7 @@ async fn verify_ownership(
         if find(&before.conditions, "OwnershipVerified").is_none() {
             return Ok(true);
         }
-        conditions.unknown(
+        conditions.set_unknown(
             "OwnershipVerified",
             Reason::NotChecked,
             "not asked for: domainOwnership is Trust",
@@ -165,14 +168,14 @@ async fn verify_ownership(
             .as_ref()
             .and_then(|status| status.cluster_id.as_deref());
         let id = id.and_then(|text| uuid::Uuid::parse_str(text).ok());
-        // Skip namespaces that are not admitted, so that they cannot trigger DNS queries.
+        // Skip namespaces that the cluster does not allow, so that they cannot trigger DNS queries.
         let admitted = find(&before.conditions, "Accepted")
             .is_none_or(|old| old.reason != Reason::NamespaceNotAllowed.text());
         let (Some(id), true) = (id, admitted) else {
             return Ok(false);
         };
         let (namespace, _) = namespace_and_name(domain)?;
-        let value = challenge(id.as_bytes(), namespace, &domain.spec.domain);
+        let value = challenge_txt_value(id.as_bytes(), namespace, &domain.spec.domain);
         let name = format!("{CHALLENGE_LABEL}.{}", apex(&domain.spec.domain));
         let (state, observed) = if was_verified {
             (DnsState::Present, Vec::new())
@@ -188,7 +191,7 @@ async fn verify_ownership(
             ),
             DnsState::Unknown => {
                 let text = format!("no answer that counts for {name}");
-                conditions.unknown("OwnershipVerified", Reason::NoAnswer, text);
+                conditions.set_unknown("OwnershipVerified", Reason::NoAnswer, text);
             }
             DnsState::Missing | DnsState::Mismatch => conditions.set(
                 "OwnershipVerified",
@@ -206,7 +209,7 @@ async fn verify_ownership(
             state,
         });
     }
-    let proven = !required || conditions.is("OwnershipVerified");
+    let proven = !required || conditions.is_true("OwnershipVerified");
     let records: Vec<&DnsRecord> = record.iter().collect();
     let value = record.as_ref().and_then(|record| record.values.first());
     let status = ssa::without_nulls(json!({
@@ -243,12 +246,15 @@ async fn check_ownership_record(
     value: &str,
 ) -> Result<(DnsState, Vec<String>), Error> {
     /// Maximum number of TXT values shown, and maximum bytes of each.
-    const SHOWN: (usize, usize) = (4, 512);
+    const OBSERVED_TXT_LIMITS: (usize, usize) = (4, 512);
     let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
     Ok(match authorities.txt_by_resolver(name).await {
         TxtAnswer::Found { texts, .. } => {
             let there = texts.iter().any(|text| text.trim() == value);
-            let shown = texts.iter().take(SHOWN.0).map(|text| escape(text, SHOWN.1));
+            let shown = texts
+                .iter()
+                .take(OBSERVED_TXT_LIMITS.0)
+                .map(|text| escape(text, OBSERVED_TXT_LIMITS.1));
             (
                 if there {
                     DnsState::Present
@@ -276,11 +282,13 @@ mod tests {
 
     #[test]
     fn namespace_concurrency_is_limited() {
-        let turns = NamespaceLimiter::default();
-        let mut taken: Vec<_> = (0..100).filter_map(|_| turns.take("slow")).collect();
+        let permits = NamespaceLimiter::default();
+        let mut taken: Vec<_> = (0..100)
+            .filter_map(|_| permits.try_acquire("slow"))
+            .collect();
         assert_eq!(taken.len(), NAMESPACE_CONCURRENCY);
-        assert!(turns.take("shop").is_some());
+        assert!(permits.try_acquire("shop").is_some());
         taken.pop();
-        assert!(turns.take("slow").is_some());
+        assert!(permits.try_acquire("slow").is_some());
     }
 }

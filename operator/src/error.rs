@@ -31,7 +31,7 @@ pub enum Error {
     Refused(String),
     /// Another controller has to do something first.
     #[error("{0}")]
-    NotYet(String),
+    DependencyPending(String),
     /// A bug in the operator.
     #[error("{0}; this is a bug in the operator")]
     Internal(String),
@@ -40,9 +40,9 @@ pub enum Error {
     Object(#[from] serde_json::Error),
 }
 
-/// The delay after the first failure.
+/// The retry delay after an object's first failed reconcile.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// The maximum delay.
+/// The maximum retry delay after failed reconciles.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Exponential backoff, based on each object's consecutive failures.
@@ -50,9 +50,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 pub struct Backoff(Mutex<HashMap<String, u32>>);
 
 impl Backoff {
-    /// Records a failure and returns the delay. `jitter` is a random number from 0 to 1 that adds
-    /// jitter.
-    pub fn failed(&self, object: &str, jitter: f64) -> Duration {
+    /// Records a failed reconcile of `object` and returns the retry delay. `jitter` is a random
+    /// number from 0 to 1 that scales the delay by 0.75 to 1.25.
+    pub fn record_failure(&self, object: &str, jitter: f64) -> Duration {
         let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
         let pause = INITIAL_BACKOFF
@@ -78,11 +78,11 @@ mod tests {
         let backoff = Backoff::default();
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            pauses.push(backoff.failed("a", 0.5).as_secs());
+            pauses.push(backoff.record_failure("a", 0.5).as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         backoff.reset("a");
-        assert_eq!(backoff.failed("a", 0.5), INITIAL_BACKOFF);
-        assert!(backoff.failed("b", 1.0) > backoff.failed("c", 0.0));
+        assert_eq!(backoff.record_failure("a", 0.5), INITIAL_BACKOFF);
+        assert!(backoff.record_failure("b", 1.0) > backoff.record_failure("c", 0.0));
     }
 }

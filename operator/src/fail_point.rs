@@ -6,17 +6,17 @@ use std::process::exit;
 
 /// Environment variable holding `all` or a comma-separated list of write names. Completed writes
 /// are not repeated, so the operator crashes once per write and still makes progress.
-const VARIABLE: &str = "POSTROAD_FAIL_POINTS";
+const FAIL_POINTS_ENV: &str = "POSTROAD_FAIL_POINTS";
 /// File that records each triggered fail point on its own line. It lasts as long as the pod,
 /// whereas the kubelet may forget an exited process immediately.
 const LOG_FILE: &str = "/run/postroad/died-after";
-/// The exit code, which only fail points use.
+/// The process exit code when a fail point triggers. Nothing else uses this code.
 const EXIT_CODE: i32 = 86;
 
 /// Exits if a fail point is enabled for this write. Call it only after a write that changed
 /// something.
-pub fn after(write: &str) {
-    let Ok(named) = std::env::var(VARIABLE) else {
+pub fn crash_after(write: &str) {
+    let Ok(named) = std::env::var(FAIL_POINTS_ENV) else {
         return;
     };
     if named == "all" || named.split(',').any(|name| name == write) {

@@ -1,8 +1,8 @@
 //! Keeps GitOps tools from pruning objects that have no owner.
 //!
-//! With label tracking, Argo CD takes every ownerless object whose instance label names an
-//! Application for a part of it, and prunes it because it is not in Git. Such objects therefore
-//! lose the label. The annotations cover clusters in which a policy or a restore adds one.
+//! With label tracking, Argo CD treats an ownerless object as part of the Application that its
+//! instance label names, and prunes it because it is not in Git. The operator therefore removes
+//! that label. It also adds annotations, in case a policy or a restore adds the label again.
 
 use kube::ResourceExt;
 use kube::api::{Api, ObjectMeta, Patch, PatchParams};
@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use crate::error::Error;
 use crate::names::{CLUSTER, INSTANCE, MANAGED_BY};
 
-/// Annotations and the options that each must have. Argo CD's are comma-separated lists.
-const OPTIONS: [(&str, &[&str]); 3] = [
+/// The annotations that disable GitOps pruning, and the options that each must have. Argo CD's
+/// values are comma-separated lists.
+const NO_PRUNE_ANNOTATIONS: [(&str, &[&str]); 3] = [
     (
         "argocd.argoproj.io/sync-options",
         &["Prune=false", "Delete=false"],
@@ -21,18 +22,18 @@ const OPTIONS: [(&str, &[&str]); 3] = [
     ("kustomize.toolkit.fluxcd.io/prune", &["disabled"]),
 ];
 
-/// Protects an object that is about to be created or applied.
-pub fn protect(object: &mut Value) {
+/// Protects an object from GitOps pruning before it is created or applied.
+pub fn protect_from_pruning(object: &mut Value) {
     let metadata = &mut object["metadata"];
     if let Some(labels) = metadata.get_mut("labels").and_then(Value::as_object_mut) {
         labels.remove(INSTANCE);
     }
-    for (name, options) in OPTIONS {
+    for (name, options) in NO_PRUNE_ANNOTATIONS {
         metadata["annotations"][name] = json!(options.join(","));
     }
 }
 
-/// Protects an existing object, if the operator made it and it has no owner.
+/// Protects an existing object from GitOps pruning, if the operator manages it and it has no owner.
 pub async fn protect_existing<K>(api: &Api<K>, object: &K) -> Result<(), Error>
 where
     K: kube::Resource + Clone + serde::de::DeserializeOwned + std::fmt::Debug,
@@ -52,7 +53,8 @@ where
     }
 }
 
-/// The merge patch that an object needs, if any. Options that somebody else set are kept.
+/// Returns the merge patch that protects an object from GitOps pruning, if it needs one. Options
+/// that somebody else set are kept.
 fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
     let label = |name: &str| meta.labels.as_ref()?.get(name);
     let owned = meta.owner_references.iter().flatten().next().is_some();
@@ -60,17 +62,20 @@ fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
         return None;
     }
     let mut changes = Value::Null;
-    // A different value was set by someone else: the object is in Git, and the GitOps tool would
-    // restore the label.
+    // Remove the instance label only if it has the operator's value. Any other value means that the
+    // object is in Git, and the GitOps tool would restore the label.
     if label(INSTANCE).is_some() && label(INSTANCE) == label(CLUSTER) {
         changes["labels"][INSTANCE] = Value::Null;
     }
-    for (name, wanted) in OPTIONS {
+    for (name, wanted) in NO_PRUNE_ANNOTATIONS {
         let present = meta.annotations.as_ref().and_then(|all| all.get(name));
         let mut options: Vec<&str> = present.iter().flat_map(|list| list.split(',')).collect();
         let before = options.len();
         for option in wanted {
-            if !options.iter().any(|one| key(one) == key(option)) {
+            if !options
+                .iter()
+                .any(|one| option_key(one) == option_key(option))
+            {
                 options.push(option);
             }
         }
@@ -83,7 +88,7 @@ fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
 
 /// Returns an option's key, such as `Prune` for `Prune=false`. Options without a value are mutually
 /// exclusive, so they share one key.
-fn key(option: &str) -> &str {
+fn option_key(option: &str) -> &str {
     option.split_once('=').map_or("", |(key, _)| key.trim())
 }
 
@@ -91,7 +96,7 @@ fn key(option: &str) -> &str {
 mod tests {
     use super::*;
 
-    const SYNC: &str = OPTIONS[0].0;
+    const SYNC: &str = NO_PRUNE_ANNOTATIONS[0].0;
 
     fn old_claim() -> Value {
         let managed_by = "app.kubernetes.io/managed-by";
@@ -105,7 +110,7 @@ mod tests {
     #[test]
     fn an_object_of_an_older_operator_is_patched_to_look_like_a_new_one() {
         let mut new = old_claim();
-        protect(&mut new);
+        protect_from_pruning(&mut new);
         assert!(new["metadata"]["labels"].get(INSTANCE).is_none());
         assert_eq!(
             new["metadata"]["annotations"][SYNC],
@@ -119,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_set_or_own_is_kept() {
+    fn foreign_options_labels_and_owned_objects_are_kept() {
         let mut tracked = old_claim();
         tracked["metadata"]["labels"][INSTANCE] = json!("my-app");
         tracked["metadata"]["annotations"][SYNC] = json!("Replace=true, Prune=confirm");

@@ -18,14 +18,14 @@ pub fn hostname_condition(
         cluster: cluster.as_deref(),
         ..HostnameCandidates::default()
     };
-    let hostname = names.decide();
+    let hostname = names.select();
     if hostname.qualified {
         let text = format!("the relay is called {}", hostname.name);
         return (true, Reason::AsDeclared, text);
     }
     let unnamed = delivery.iter().any(|pool| {
         let pool = pool.spec.egress.hostname.as_deref();
-        !HostnameCandidates { pool, ..names }.decide().qualified
+        !HostnameCandidates { pool, ..names }.select().qualified
     });
     let hello = if unnamed {
         "EHLO says the address of a pod, for which some servers refuse mail, and "

@@ -8,7 +8,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use net::health::{Health, Readiness};
 use tokio::net::TcpListener;
 
-/// A replica is ready as soon as it listens.
+/// The operator's health and metrics endpoints. A replica is ready as soon as it listens.
 struct OperatorHealth(PrometheusHandle);
 
 impl Health for OperatorHealth {

@@ -1,4 +1,5 @@
-//! Where the nodes' image may come from, and on which machines it can run.
+//! Chooses the pull policy of the node image and the CPU architectures on which it may be
+//! scheduled.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,8 @@ const PLACEHOLDER_REPOSITORY: &str = "ghcr.io/postroad/postroad";
 /// The label in which the kubelet reports its machine's architecture.
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 
-/// The `imagePullPolicy` for an image.
+/// Returns the `imagePullPolicy` for an image: `Never` for the charts' placeholder repository,
+/// otherwise `IfNotPresent`.
 pub fn pull_policy(image: &str) -> &'static str {
     let version = image.strip_prefix(PLACEHOLDER_REPOSITORY);
     if version.is_some_and(|version| version.is_empty() || version.starts_with([':', '@'])) {
@@ -33,7 +35,7 @@ pub fn require_architectures(spec: &mut Value, architectures: &[String]) {
         "nodeSelectorTerms",
     ];
     // A malformed affinity stays as it is, for the API server to report.
-    let Some(terms) = path.into_iter().try_fold(spec, field) else {
+    let Some(terms) = path.into_iter().try_fold(spec, field_or_insert) else {
         return;
     };
     if terms.is_null() {
@@ -42,7 +44,7 @@ pub fn require_architectures(spec: &mut Value, architectures: &[String]) {
     let required = json!({"key": ARCHITECTURE_LABEL, "operator": "In", "values": architectures});
     // Terms are alternatives, so each of them needs the requirement.
     let terms = terms.as_array_mut().into_iter().flatten();
-    for expressions in terms.filter_map(|term| field(term, "matchExpressions")) {
+    for expressions in terms.filter_map(|term| field_or_insert(term, "matchExpressions")) {
         match expressions {
             Value::Null => *expressions = json!([required]),
             Value::Array(all) if all.iter().all(|one| one["key"] != ARCHITECTURE_LABEL) => {
@@ -53,8 +55,9 @@ pub fn require_architectures(spec: &mut Value, architectures: &[String]) {
     }
 }
 
-/// A field of an object, created if absent. `None` if `value` is neither an object nor null.
-fn field<'a>(value: &'a mut Value, name: &str) -> Option<&'a mut Value> {
+/// Returns a field of a JSON object, creating it if absent. Returns `None` if `value` is neither an
+/// object nor null.
+fn field_or_insert<'a>(value: &'a mut Value, name: &str) -> Option<&'a mut Value> {
     (value.is_object() || value.is_null()).then(|| &mut value[name])
 }
 

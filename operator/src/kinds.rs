@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
 
 /// Fails with installation advice if the CRDs are missing.
-pub async fn check(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
+pub async fn require_crds(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
     let one = ListParams::default().limit(1);
     clusters.list(&one)
         .await
@@ -28,8 +28,8 @@ pub trait Kind:
 
 impl<K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug> Kind for K {}
 
-/// The API of a kind, if the API server has it. An operator that was upgraded without its CRDs
-/// works without the kind.
+/// Returns `api` if the API server has the CRD of its kind. An operator that was upgraded without
+/// its CRDs runs without that kind.
 pub async fn if_installed<K: Kind>(api: Api<K>) -> Option<Api<K>> {
     let knows = is_installed(&api).await;
     if !knows {

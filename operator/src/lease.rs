@@ -1,8 +1,8 @@
-//! Leader election. Only the operator replica that holds the Lease runs the controllers.
+//! Leader election. Only the operator replica that holds the Kubernetes Lease runs the controllers.
 //!
-//! [`decide`] is pure. It depends on how long *this* process has seen the same record, by its own
-//! monotonic clock. The holder's clock is never compared with ours. A holder that cannot renew in
-//! time exits, so two replicas never run at once.
+//! [`decide`] is pure. It depends on how long this process has seen the same version of the Lease,
+//! by its own monotonic clock. The holder's clock is never compared with the local one. A holder
+//! that cannot renew in time exits, so two replicas never run at once.
 
 use std::time::{Duration, Instant};
 
@@ -25,20 +25,21 @@ fn name(watched: Option<&str>) -> String {
     }
 }
 
-/// Others take over when the record has not changed for this long.
+/// Another replica may take over when the leader election Lease has not changed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// The holder exits if it cannot renew for this long, which is before another replica may take
 /// over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
-/// How often the holder renews.
-const RENEW_EVERY: Duration = Duration::from_secs(5);
+/// How often the leader renews the leader election Lease.
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which other replicas poll the Lease, and at which the holder retries.
-const RETRY_EVERY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Request timeout. It leaves time for another attempt before the deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 const _: () = assert!(RENEW_DEADLINE.as_secs() < LEASE_DURATION.as_secs());
-const _: () = assert!(RENEW_EVERY.as_secs() + REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
+const _: () =
+    assert!(RENEW_INTERVAL.as_secs() + REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
 
 /// The Lease as last read, and when this version was first seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub struct ObservedLease {
     /// The lease duration that the holder set.
     duration: Duration,
     /// When this process first read this version.
-    since: Instant,
+    first_seen_at: Instant,
 }
 
 /// The next action on the Lease.
@@ -64,14 +65,16 @@ pub enum LeaseAction {
     Wait,
 }
 
-/// Chooses the next action from the last observed Lease. `seen` is `None` if the Lease does not
+/// Chooses the next action from the last observed Lease, which is `None` if the Lease does not
 /// exist yet.
-pub fn decide(seen: Option<&ObservedLease>, me: &str, now: Instant) -> LeaseAction {
-    match seen {
+pub fn decide(observed: Option<&ObservedLease>, identity: &str, now: Instant) -> LeaseAction {
+    match observed {
         None => LeaseAction::Acquire,
-        Some(seen) if seen.holder == me => LeaseAction::Renew,
-        Some(seen) if seen.holder.is_empty() => LeaseAction::Acquire,
-        Some(seen) if now.duration_since(seen.since) > seen.duration => LeaseAction::Acquire,
+        Some(observed) if observed.holder == identity => LeaseAction::Renew,
+        Some(observed) if observed.holder.is_empty() => LeaseAction::Acquire,
+        Some(observed) if now.duration_since(observed.first_seen_at) > observed.duration => {
+            LeaseAction::Acquire
+        }
         Some(_) => LeaseAction::Wait,
     }
 }
@@ -100,23 +103,28 @@ pub enum LeadershipLost {
 /// One replica's view of the Lease.
 pub struct Election {
     api: Api<Lease>,
-    name: String,
-    me: String,
-    seen: Option<ObservedLease>,
+    lease_name: String,
+    identity: String,
+    observed: Option<ObservedLease>,
     /// When this replica's last successful write was sent.
-    renewed: Option<Instant>,
+    renewed_at: Option<Instant>,
 }
 
 impl Election {
-    /// Creates an election. `watched` is the only namespace that the operator manages, if limited.
-    /// `me` must be unique across replicas and restarts.
-    pub fn new(client: Client, namespace: &str, watched: Option<&str>, me: String) -> Election {
+    /// Creates a leader election. `watched` is the only namespace that the operator manages, if
+    /// limited. The holder identity must be unique across replicas and restarts.
+    pub fn new(
+        client: Client,
+        namespace: &str,
+        watched: Option<&str>,
+        identity: String,
+    ) -> Election {
         Election {
             api: Api::namespaced(client, namespace),
-            name: name(watched),
-            me,
-            seen: None,
-            renewed: None,
+            lease_name: name(watched),
+            identity,
+            observed: None,
+            renewed_at: None,
         }
     }
 
@@ -139,22 +147,22 @@ impl Election {
                     "no answer from the API server for {REQUEST_TIMEOUT:?}"
                 )),
             };
-            self.check(problem.as_deref())?;
-            let held = self.renewed.is_some();
+            self.check_leadership(problem.as_deref())?;
+            let held = self.renewed_at.is_some();
             if held && !leading.send_replace(true) {
-                tracing::info!(me = self.me, "this replica leads");
+                tracing::info!(me = self.identity, "this replica leads");
             }
             metrics::gauge!("postroad_operator_leader").set(f64::from(u8::from(held)));
             if let Some(problem) = &problem {
                 tracing::warn!(
                     problem,
-                    lease = self.name,
+                    lease = self.lease_name,
                     "the Lease could not be read or written"
                 );
             }
             let pause = match problem {
-                None if held => RENEW_EVERY,
-                _ => RETRY_EVERY,
+                None if held => RENEW_INTERVAL,
+                _ => RETRY_INTERVAL,
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -166,14 +174,14 @@ impl Election {
     }
 
     /// Fails if this replica was the leader and has lost the Lease.
-    fn check(&self, problem: Option<&str>) -> Result<(), LeadershipLost> {
-        let Some(renewed) = self.renewed else {
+    fn check_leadership(&self, problem: Option<&str>) -> Result<(), LeadershipLost> {
+        let Some(renewed) = self.renewed_at else {
             return Ok(());
         };
-        if let Some(seen) = &self.seen
-            && seen.holder != self.me
+        if let Some(observed) = &self.observed
+            && observed.holder != self.identity
         {
-            return Err(LeadershipLost::Taken(seen.holder.clone()));
+            return Err(LeadershipLost::Taken(observed.holder.clone()));
         }
         if renewed.elapsed() > RENEW_DEADLINE {
             let problem = problem.unwrap_or("the process stood still");
@@ -184,31 +192,31 @@ impl Election {
 
     /// Reads the Lease, and acquires or renews it if allowed.
     async fn step(&mut self) -> kube::Result<()> {
-        let found = self.api.get_opt(&self.name).await?;
+        let found = self.api.get_opt(&self.lease_name).await?;
         self.observe(found.as_ref());
-        if decide(self.seen.as_ref(), &self.me, Instant::now()) == LeaseAction::Wait {
+        if decide(self.observed.as_ref(), &self.identity, Instant::now()) == LeaseAction::Wait {
             return Ok(());
         }
         // Use the send time, because the exact time of the write is unknown.
         let sent = Instant::now();
-        let record = self.record(found.as_ref());
+        let record = self.build_lease(found.as_ref());
         let written = match &found {
             None => self.api.create(&PostParams::default(), &record).await,
             // The write carries the version that was read, so a concurrent writer wins.
             Some(_) => {
                 self.api
-                    .replace(&self.name, &PostParams::default(), &record)
+                    .replace(&self.lease_name, &PostParams::default(), &record)
                     .await
             }
         };
         match written {
             Ok(lease) => {
                 self.observe(Some(&lease));
-                self.renewed = Some(sent);
+                self.renewed_at = Some(sent);
                 Ok(())
             }
             Err(kube::Error::Api(status)) if status.code == 409 => {
-                let now = self.api.get_opt(&self.name).await?;
+                let now = self.api.get_opt(&self.lease_name).await?;
                 self.observe(now.as_ref());
                 Ok(())
             }
@@ -218,78 +226,82 @@ impl Election {
 
     fn observe(&mut self, lease: Option<&Lease>) {
         let Some(lease) = lease else {
-            self.seen = None;
+            self.observed = None;
             return;
         };
         let version = lease.metadata.resource_version.clone().unwrap_or_default();
         if self
-            .seen
+            .observed
             .as_ref()
-            .is_some_and(|seen| seen.version == version)
+            .is_some_and(|observed| observed.version == version)
         {
             return;
         }
         let spec = lease.spec.clone().unwrap_or_default();
         let seconds = spec.lease_duration_seconds.unwrap_or_default();
-        self.seen = Some(ObservedLease {
+        self.observed = Some(ObservedLease {
             holder: spec.holder_identity.unwrap_or_default(),
             version,
             duration: Duration::from_secs(u64::try_from(seconds).unwrap_or_default()),
-            since: Instant::now(),
+            first_seen_at: Instant::now(),
         });
     }
 
     /// Builds the Lease with this replica as its holder.
-    fn record(&self, before: Option<&Lease>) -> Lease {
-        record(&self.name, &self.me, before)
+    fn build_lease(&self, before: Option<&Lease>) -> Lease {
+        build_lease(&self.lease_name, &self.identity, before)
     }
 
     /// Releases the Lease, so that the next leader need not wait for it to expire. A failure only
     /// costs that wait.
     async fn release(mut self) {
-        if self.renewed.is_none() {
+        if self.renewed_at.is_none() {
             return;
         }
         let written = tokio::time::timeout(REQUEST_TIMEOUT, async {
-            let found = self.api.get(&self.name).await?;
+            let found = self.api.get(&self.lease_name).await?;
             self.observe(Some(&found));
             if self
-                .seen
+                .observed
                 .as_ref()
-                .is_some_and(|seen| seen.holder != self.me)
+                .is_some_and(|observed| observed.holder != self.identity)
             {
                 return Ok(());
             }
-            let mut record = self.record(Some(&found));
+            let mut record = self.build_lease(Some(&found));
             if let Some(spec) = &mut record.spec {
                 spec.holder_identity = Some(String::new());
                 spec.lease_duration_seconds = Some(1);
             }
             self.api
-                .replace(&self.name, &PostParams::default(), &record)
+                .replace(&self.lease_name, &PostParams::default(), &record)
                 .await
                 .map(drop)
         });
         match written.await {
-            Ok(Ok(())) => tracing::info!(lease = self.name, "gave the Lease up"),
+            Ok(Ok(())) => tracing::info!(lease = self.lease_name, "gave the Lease up"),
             Ok(Err(error)) => {
-                tracing::warn!(%error, lease = self.name, "could not give the Lease up");
+                tracing::warn!(%error, lease = self.lease_name, "could not give the Lease up");
             }
-            Err(_) => tracing::warn!(lease = self.name, "could not give the Lease up in time"),
+            Err(_) => tracing::warn!(
+                lease = self.lease_name,
+                "could not give the Lease up in time"
+            ),
         }
     }
 }
 
-/// Builds the Lease `name` with `me` as its holder, by updating `before` or creating a new one.
-fn record(name: &str, me: &str, before: Option<&Lease>) -> Lease {
+/// Builds the Lease `lease_name` with `identity` as its holder, by updating `before` or creating a
+/// new one.
+fn build_lease(lease_name: &str, identity: &str, before: Option<&Lease>) -> Lease {
     let now = MicroTime(jiff::Timestamp::now());
     let old = before
         .and_then(|lease| lease.spec.clone())
         .unwrap_or_default();
-    let ours = old.holder_identity.as_deref() == Some(me);
+    let ours = old.holder_identity.as_deref() == Some(identity);
     let changes = old.lease_transitions.unwrap_or_default();
     let spec = LeaseSpec {
-        holder_identity: Some(me.into()),
+        holder_identity: Some(identity.into()),
         lease_duration_seconds: Some(LEASE_DURATION.as_secs() as i32),
         acquire_time: if ours {
             old.acquire_time
@@ -307,7 +319,7 @@ fn record(name: &str, me: &str, before: Option<&Lease>) -> Lease {
     let metadata = match before {
         Some(lease) => lease.metadata.clone(),
         None => ObjectMeta {
-            name: Some(name.into()),
+            name: Some(lease_name.into()),
             ..ObjectMeta::default()
         },
     };
@@ -326,7 +338,7 @@ mod tests {
             holder: holder.into(),
             version: "1".into(),
             duration: LEASE_DURATION,
-            since,
+            first_seen_at: since,
         }
     }
 
@@ -359,9 +371,11 @@ mod tests {
     #[test]
     fn created_lease_uses_the_namespaced_name() {
         let mine = name(Some("mail"));
-        let made = record(&mine, "a", None);
+        let made = build_lease(&mine, "a", None);
         assert_eq!(made.metadata.name.as_deref(), Some("postroad-leader-mail"));
-        let again = record(&mine, "b", Some(&made)).spec.unwrap_or_default();
+        let again = build_lease(&mine, "b", Some(&made))
+            .spec
+            .unwrap_or_default();
         assert_eq!(again.holder_identity.as_deref(), Some("b"));
         assert_eq!(again.lease_transitions, Some(2));
     }

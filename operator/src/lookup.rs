@@ -10,32 +10,33 @@ use resource::RelayCluster;
 /// The longest name of a Kubernetes object, in bytes.
 const NAME_BYTES_MAX: usize = 253;
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     text.len() <= NAME_BYTES_MAX
         && text.starts_with(letter)
         && text.chars().all(|c| letter(c) || c == '-' || c == '.')
 }
 
-/// The object, or `None` if it does not exist or no object can have this name.
+/// Returns the object `name`, or `None` if it does not exist or `name` is not a valid object name.
 pub async fn get<K>(api: &Api<K>, name: &str) -> kube::Result<Option<K>>
 where
     K: Clone + serde::de::DeserializeOwned + std::fmt::Debug,
 {
-    if is_name(name) {
+    if is_valid_name(name) {
         api.get_opt(name).await
     } else {
         Ok(None)
     }
 }
 
-/// The RelayCluster that a `clusterRef` names.
+/// Returns the RelayCluster that a `clusterRef` names, or `None` if it does not exist or the name
+/// is invalid.
 pub async fn cluster(
     client: &Client,
     namespace: &str,
     name: &str,
 ) -> kube::Result<Option<RelayCluster>> {
-    if !is_name(namespace) || !is_name(name) {
+    if !is_valid_name(namespace) || !is_valid_name(name) {
         return Ok(None);
     }
     let clusters: Api<RelayCluster> = Api::namespaced(client.clone(), namespace);

@@ -136,8 +136,8 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     let election = lease::Election::new(client.clone(), &settings.namespace, watched, me);
     let (leading, mut leads) = watch::channel(false);
     // Release the Lease only after all controllers have stopped.
-    let idle = CancellationToken::new();
-    let election = tokio::spawn(election.run(leading, idle.clone()));
+    let controllers_stopped = CancellationToken::new();
+    let election = tokio::spawn(election.run(leading, controllers_stopped.clone()));
 
     let reporter = Reporter {
         controller: "postroad-operator".into(),
@@ -159,16 +159,20 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     tokio::select! {
         outcome = work => outcome?,
         // On losing the Lease, stop immediately without finishing running work.
-        lost = wait_for_election_end(election.abort_handle(), idle.clone()) => lost,
+        lost = wait_for_election_end(election.abort_handle(), controllers_stopped.clone()) => lost,
     }
-    idle.cancel();
+    controllers_stopped.cancel();
     election.await.context("the election panicked")??;
     Ok(())
 }
 
-/// Waits until the election task has exited or `idle` is cancelled.
-async fn wait_for_election_end(election: tokio::task::AbortHandle, idle: CancellationToken) {
-    while !election.is_finished() && !idle.is_cancelled() {
+/// Waits until the leader election task has exited or the token is cancelled, which signals that
+/// the controllers have stopped.
+async fn wait_for_election_end(
+    election: tokio::task::AbortHandle,
+    controllers_stopped: CancellationToken,
+) {
+    while !election.is_finished() && !controllers_stopped.is_cancelled() {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }

@@ -21,12 +21,12 @@ pub const ZONE: &str = "topology.kubernetes.io/zone";
 pub const MEMBER: &str = "postroad.dev/member";
 /// Annotation on the volume claims of the initial queue nodes: the members for `--initial-cluster`.
 pub const INITIAL_CLUSTER: &str = "postroad.dev/initial-cluster";
-/// Annotation on a volume claim that has had a pod. The queue may have bootstrapped, so no more
-/// initial nodes are created.
-pub const USED: &str = "postroad.dev/used-by-node-id";
+/// Annotation on a volume claim that a pod has used. Once it is set, the queue may have
+/// bootstrapped, so no more initial nodes are created.
+pub const USED_BY_NODE_ID: &str = "postroad.dev/used-by-node-id";
 /// Annotation on a volume claim whose node left the queue. Its data is obsolete, and its node id is
 /// never reused.
-pub const RETIRED: &str = "postroad.dev/retired-node-id";
+pub const RETIRED_NODE_ID: &str = "postroad.dev/retired-node-id";
 /// Annotation on a QueuePool that is being deleted: allows its mail to be discarded.
 pub const FORCE_FORGET: &str = "postroad.dev/force-forget";
 /// Annotation on the trust bundle ConfigMap: the last declared RelayCluster, for a queue that
@@ -59,7 +59,7 @@ pub const ISSUED_BY: &str = "postroad.dev/issued-by";
 /// Annotation of a RelayCluster: each new value starts a rotation of its generated CA.
 pub const ROTATE_CA: &str = "postroad.dev/rotate-ca";
 /// Annotation of a pod: when the operator last made its kubelet refresh the volumes (RFC 3339).
-pub const REFRESHED: &str = "postroad.dev/volumes-refreshed";
+pub const VOLUMES_REFRESHED: &str = "postroad.dev/volumes-refreshed";
 
 /// Label on a DKIM key's objects: the RelayDomain that the key was created for.
 pub const RELAY_DOMAIN: &str = "postroad.dev/relay-domain";
@@ -98,8 +98,9 @@ pub const TLS_DIR: &str = "/etc/postroad/tls";
 pub const POOL_DIR: &str = "/etc/postroad/pool";
 /// File name of the mounted pool resource.
 pub const POOL_FILE: &str = "pool.yaml";
-/// Files with the same resource and progressively more fields that older versions do not know. A
-/// node reads the last one that it knows instead of [`POOL_FILE`], and ignores the others.
+/// Names of additional pool files. Each holds the same resource as [`POOL_FILE`] with progressively
+/// more fields that older versions do not know. A node reads the last one that it knows and ignores
+/// the others.
 pub const NEWER_POOL_FILES: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
 /// A node's data directory.
 pub const DATA_DIR: &str = "/var/lib/postroad";
@@ -110,7 +111,7 @@ pub const PEER_PORT: u16 = 7101;
 /// Port for health and metrics of every node.
 pub const ADMIN_PORT: u16 = 9090;
 /// The user id that the container runs as.
-pub const USER: i64 = 65532;
+pub const RUN_AS_USER: i64 = 65532;
 
 /// The role of a pool's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,7 +151,7 @@ pub struct PoolName {
 impl PoolName {
     /// Returns `<pool>-<component>`, the name of the pool's Deployment, Service, PDB and other
     /// objects.
-    pub fn object(&self) -> String {
+    pub fn object_name(&self) -> String {
         format!("{}-{}", self.pool, self.component.as_str())
     }
 
@@ -192,12 +193,12 @@ impl PoolName {
     }
 }
 
-/// Secret with the CA of a cluster.
+/// Returns the name of the Secret with a cluster's CA.
 pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-ca")
 }
 
-/// ConfigMap with the certificates that the nodes of a cluster trust.
+/// Returns the name of the ConfigMap with the CA certificates that a cluster's nodes trust.
 pub fn ca_bundle(cluster: &str) -> String {
     format!("{cluster}-ca-bundle")
 }
@@ -230,7 +231,7 @@ pub fn queue_pod(queue_pool: &str, node: u64) -> String {
     format!("{queue_pool}-queue-{node}")
 }
 
-/// Headless Service that gives each queue pod a name.
+/// Returns the name of the headless Service that gives each queue pod a DNS name.
 pub fn queue_peers(queue_pool: &str) -> String {
     format!("{queue_pool}-queue-peers")
 }
@@ -241,7 +242,7 @@ pub fn queue_host(queue_pool: &str, namespace: &str, node: u64) -> String {
     format!("{pod}.{peers}.{namespace}.svc")
 }
 
-/// Volume claim of a queue node.
+/// Returns the name of a queue node's PersistentVolumeClaim.
 pub fn queue_claim(queue_pool: &str, node: u64) -> String {
     format!("data-{}", queue_pod(queue_pool, node))
 }
@@ -252,12 +253,13 @@ pub fn leaf_secret(object: &str) -> String {
     format!("{object}-node-tls")
 }
 
-/// Secret with the self-signed certificate of an edge pool.
+/// Returns the name of the Secret with an edge pool's self-signed certificate.
 pub fn self_signed_secret(object: &str) -> String {
     format!("{object}-self-signed-tls")
 }
 
-/// The Certificate of an edge pool, and the Secret that cert-manager writes for it.
+/// Returns the name of an edge pool's cert-manager Certificate, which is also the name of the
+/// Secret that cert-manager writes for it.
 pub fn issued_secret(object: &str) -> String {
     format!("{object}-issued-tls")
 }

@@ -28,7 +28,7 @@ pub async fn apply(
             ssa::apply(&policies, controller, &policy).await?;
             Ok(())
         }
-        Switch::Disabled => delete_own(&policies, &name.object()).await,
+        Switch::Disabled => delete_own(&policies, &name.object_name()).await,
     }
 }
 
@@ -63,7 +63,7 @@ fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
     }
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-        "metadata": {"name": name.object(), "labels": name.labels(), "ownerReferences": owners},
+        "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
         "spec": {
             "podSelector": {"matchLabels": name.selector()},
             "policyTypes": ["Ingress"],
@@ -87,7 +87,7 @@ mod tests {
     }
 
     /// Returns the ports that are open to everyone.
-    fn open(policy: &Value) -> Vec<u64> {
+    fn public_ports(policy: &Value) -> Vec<u64> {
         let rules = policy["spec"]["ingress"].as_array().expect("rules");
         let open = rules.iter().filter(|rule| rule["from"].is_null());
         open.flat_map(|rule| rule["ports"].as_array().expect("ports"))
@@ -98,12 +98,12 @@ mod tests {
     #[test]
     fn only_listener_and_admin_ports_are_public() {
         assert_eq!(
-            open(&policy_for(Component::Edge, &[2525, 2965])),
+            public_ports(&policy_for(Component::Edge, &[2525, 2965])),
             [9090, 2525, 2965]
         );
-        assert_eq!(open(&policy_for(Component::Delivery, &[])), [9090]);
+        assert_eq!(public_ports(&policy_for(Component::Delivery, &[])), [9090]);
         let queue = policy_for(Component::Queue, &[]);
-        assert_eq!(open(&queue), [9090]);
+        assert_eq!(public_ports(&queue), [9090]);
         let peer = &queue["spec"]["ingress"][2];
         assert_eq!(peer["ports"][0]["port"], 7101);
         assert_eq!(

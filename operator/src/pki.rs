@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::ssa::{self, Controller};
 use crate::{gitops, lookup, names};
 
-const SECONDS_OF_A_DAY: u64 = 24 * 60 * 60;
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 /// Type of the Secret with a cluster's CA.
 pub const CA_TYPE: &str = "postroad.dev/ca";
 /// Type of the Secret with the keys that encrypt a cluster's signing keys.
@@ -38,11 +38,11 @@ pub async fn create_ca(
 ) -> Result<Secret, Error> {
     let name = cluster.name_any();
     let secret = names::ca_secret(&name);
-    let owners = owners(&[], cluster, cluster.spec.deletion_policy);
+    let owners = desired_owners(&[], cluster, cluster.spec.deletion_policy);
     let object: Secret = serde_json::from_value(json!({
         "metadata": {"name": secret, "labels": labels(&name), "ownerReferences": owners},
         "type": CA_TYPE,
-        "data": ssa::without_nulls(data_of(state)),
+        "data": ssa::without_nulls(secret_data_patch(state)),
     }))?;
     match secrets.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(secrets.get(&secret).await?),
@@ -50,24 +50,25 @@ pub async fn create_ca(
     }
 }
 
-/// Stores a step of a rotation, unless the Secret has changed since it was read.
+/// Stores the CA state after a rotation step, unless the Secret has changed since it was read.
 pub async fn store_ca(secrets: &Api<Secret>, read: &Secret, state: &CaState) -> Result<(), Error> {
     let name = read.name_any();
-    let patch = json!({"metadata": {"resourceVersion": read.metadata.resource_version}, "data": data_of(state)});
+    let patch = json!({"metadata": {"resourceVersion": read.metadata.resource_version}, "data": secret_data_patch(state)});
     match secrets
         .patch(&name, &PatchParams::default(), &Patch::Merge(&patch))
         .await
     {
         Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::NotYet(format!(
-            "the Secret {name} changed during a step of the CA rotation"
-        ))),
+        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::DependencyPending(
+            format!("the Secret {name} changed during a step of the CA rotation"),
+        )),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The `data` of a merge patch: `null` removes an entry.
-fn data_of(state: &CaState) -> Value {
+/// Returns the `data` of a merge patch that stores the CA state in its Secret. A `null` value
+/// removes an entry.
+fn secret_data_patch(state: &CaState) -> Value {
     let mut data = json!({});
     for (name, text) in state.encode() {
         data[name] = json!(text.map(|text| k8s_openapi::ByteString(text.into())));
@@ -84,7 +85,7 @@ pub async fn find_ca(
 ) -> Result<Option<CertificateAndKey>, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let found = lookup::get(&secrets, &names::ca_secret(cluster)).await?;
-    let state = found.as_ref().map(state_of).transpose()?;
+    let state = found.as_ref().map(decode_ca_state).transpose()?;
     Ok(state.as_ref().map(CaState::pair))
 }
 
@@ -100,7 +101,7 @@ pub async fn apply_bundle(
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let mut object = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": {"name": names::ca_bundle(name), "labels": labels(name), "ownerReferences": ssa::owner(cluster)},
+        "metadata": {"name": names::ca_bundle(name), "labels": labels(name), "ownerReferences": ssa::owner_references(cluster)},
         "data": {pki::CA_CERTIFICATE: bundle},
     });
     if let Some(declared) = outlives {
@@ -120,7 +121,7 @@ pub struct LeafRequest<'a> {
     /// Labels of the Secret.
     pub labels: Value,
     /// Owner references of the Secret.
-    pub owners: Value,
+    pub desired_owners: Value,
     /// The role that the certificate grants.
     pub role: Role,
     /// The pool name, or the node id of a queue node.
@@ -128,7 +129,7 @@ pub struct LeafRequest<'a> {
 }
 
 /// Returns a PEM certificate's expiry time, or `None` if there is no certificate.
-pub fn ends(pem: &[u8]) -> Option<Timestamp> {
+pub fn certificate_expiry(pem: &[u8]) -> Option<Timestamp> {
     Timestamp::from_second(pki::not_after(pem)?).ok()
 }
 
@@ -151,7 +152,7 @@ pub async fn ensure_leaf(
 ) -> Result<EnsuredLeaf, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), leaf.namespace);
     let now = Timestamp::now();
-    let issuer = issuer(&ca.certificate);
+    let issuer = issuer_digest(&ca.certificate);
     let good = |found: &Secret| {
         let annotations = found.metadata.annotations.as_ref();
         let note = |name: &str| {
@@ -163,10 +164,13 @@ pub async fn ensure_leaf(
         note(names::ISSUED_BY) == Some(&issuer) && renew.is_some_and(|renew| now < renew)
     };
     let found = secrets.get_opt(&leaf.secret).await?;
-    let previous = found.as_ref().and_then(certificate).and_then(ends);
+    let previous = found
+        .as_ref()
+        .and_then(certificate)
+        .and_then(certificate_expiry);
     match found {
         Some(found) if good(&found) => {
-            update_owners(&secrets, &found, &leaf.owners).await?;
+            update_owners(&secrets, &found, &leaf.desired_owners).await?;
             return Ok(EnsuredLeaf {
                 issued: false,
                 expires: previous,
@@ -181,7 +185,8 @@ pub async fn ensure_leaf(
         _ => {}
     }
     let mut life = days(tls.leaf_days);
-    // Older versions acknowledge a leaf by its expiry, so it must differ from the previous one.
+    // Older node versions confirm that they loaded a certificate by reporting its expiry, so it
+    // must differ from the previous one.
     if previous.is_some_and(|end| end.as_second().abs_diff(now.as_second()) == life.as_secs()) {
         life += Duration::from_secs(1);
     }
@@ -192,7 +197,7 @@ pub async fn ensure_leaf(
     let object = json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
-            "name": leaf.secret, "labels": leaf.labels, "ownerReferences": leaf.owners,
+            "name": leaf.secret, "labels": leaf.labels, "ownerReferences": leaf.desired_owners,
             "annotations": {names::RENEW_AFTER: renew.to_string(), names::ISSUED_BY: issuer},
         },
         "type": "kubernetes.io/tls",
@@ -206,7 +211,7 @@ pub async fn ensure_leaf(
     );
     Ok(EnsuredLeaf {
         issued: true,
-        expires: ends(pair.certificate.as_bytes()),
+        expires: certificate_expiry(pair.certificate.as_bytes()),
     })
 }
 
@@ -243,7 +248,7 @@ pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Resu
         metadata: ObjectMeta {
             name: Some(secret),
             labels: serde_json::from_value(labels(name))?,
-            owner_references: Some(owners(&[], cluster, policy)),
+            owner_references: Some(desired_owners(&[], cluster, policy)),
             ..ObjectMeta::default()
         },
         type_: Some(SEAL_TYPE.into()),
@@ -268,7 +273,7 @@ pub async fn sync_owner<K: Resource<DynamicType = ()>>(
     owner: &K,
     policy: Retention,
 ) -> Result<(), Error> {
-    let wanted = owners(found.owner_references(), owner, policy);
+    let wanted = desired_owners(found.owner_references(), owner, policy);
     if wanted == found.owner_references() {
         return gitops::protect_existing(secrets, found).await;
     }
@@ -283,17 +288,17 @@ pub async fn sync_owner<K: Resource<DynamicType = ()>>(
             Ok(())
         }
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::NotYet(format!(
-            "the Secret {name} changed before deletionPolicy could be written into it"
-        ))),
+        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::DependencyPending(
+            format!("the Secret {name} changed before deletionPolicy could be written into it"),
+        )),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the owners that a Secret should have, given its current ones. Owners of other kinds are
 /// kept.
-fn owners<K: Resource<DynamicType = ()>>(
-    there: &[OwnerReference],
+fn desired_owners<K: Resource<DynamicType = ()>>(
+    current: &[OwnerReference],
     owner: &K,
     policy: Retention,
 ) -> Vec<OwnerReference> {
@@ -303,7 +308,8 @@ fn owners<K: Resource<DynamicType = ()>>(
     let ours = |one: &&OwnerReference| {
         one.kind == kind && one.api_version.split('/').next() == Some(&*group)
     };
-    let mut owners: Vec<OwnerReference> = there.iter().filter(|one| !ours(one)).cloned().collect();
+    let mut owners: Vec<OwnerReference> =
+        current.iter().filter(|one| !ours(one)).cloned().collect();
     // The API server allows only one controller reference. If another controller has it, that one
     // decides about deletion.
     let kept = owners.iter().any(|one| one.controller == Some(true));
@@ -318,12 +324,12 @@ fn labels(cluster: &str) -> Value {
 }
 
 /// Decodes the CA state from a cluster's Secret.
-pub fn state_of(secret: &Secret) -> Result<CaState, Error> {
-    CaState::decode(&entries(secret)).ok_or_else(|| Error::BadCa(secret.name_any()))
+pub fn decode_ca_state(secret: &Secret) -> Result<CaState, Error> {
+    CaState::decode(&secret_data(secret)).ok_or_else(|| Error::BadCa(secret.name_any()))
 }
 
 /// The data of a Secret.
-pub fn entries(secret: &Secret) -> SecretData {
+pub fn secret_data(secret: &Secret) -> SecretData {
     secret
         .data
         .iter()
@@ -341,13 +347,13 @@ pub fn certificate(secret: &Secret) -> Option<&[u8]> {
 }
 
 /// The value of [`names::ISSUED_BY`] for leaves that the first of these certificates signs.
-pub fn issuer(certificates: &str) -> String {
+pub fn issuer_digest(certificates: &str) -> String {
     names::digest(authority::first_certificate(certificates))
 }
 
 /// Converts days to a duration.
 pub fn days(days: u32) -> Duration {
-    Duration::from_secs(u64::from(days) * SECONDS_OF_A_DAY)
+    Duration::from_secs(u64::from(days) * SECONDS_PER_DAY)
 }
 
 #[cfg(test)]
@@ -362,7 +368,7 @@ mod tests {
         cluster
     }
 
-    fn stranger(controller: bool) -> OwnerReference {
+    fn foreign_owner(controller: bool) -> OwnerReference {
         OwnerReference {
             api_version: "bitnami.com/v1alpha1".into(),
             kind: "SealedSecret".into(),
@@ -378,26 +384,26 @@ mod tests {
     #[test]
     fn secret_owners_follow_the_current_policy() {
         let (own, former) = (cluster("2"), cluster("1"));
-        let made = owners(&[], &own, Retention::Delete);
+        let made = desired_owners(&[], &own, Retention::Delete);
         assert_eq!((made.len(), made[0].uid.as_str()), (1, "2"));
-        let again = owners(&made, &own, Retention::Delete);
+        let again = desired_owners(&made, &own, Retention::Delete);
         assert_eq!(again, made, "nothing is to be written");
-        assert!(owners(&made, &own, Retention::Retain).is_empty());
-        assert!(owners(&[], &own, Retention::Retain).is_empty());
-        let old = owners(&[], &former, Retention::Delete);
-        assert_eq!(owners(&old, &own, Retention::Delete), made);
-        assert!(owners(&old, &own, Retention::Retain).is_empty());
+        assert!(desired_owners(&made, &own, Retention::Retain).is_empty());
+        assert!(desired_owners(&[], &own, Retention::Retain).is_empty());
+        let old = desired_owners(&[], &former, Retention::Delete);
+        assert_eq!(desired_owners(&old, &own, Retention::Delete), made);
+        assert!(desired_owners(&old, &own, Retention::Retain).is_empty());
     }
 
     #[test]
     fn other_owners_are_kept_with_at_most_one_controller() {
         let own = cluster("2");
-        let ours = owners(&[], &own, Retention::Delete);
-        let other = [stranger(false)];
-        let both = owners(&other, &own, Retention::Delete);
+        let ours = desired_owners(&[], &own, Retention::Delete);
+        let other = [foreign_owner(false)];
+        let both = desired_owners(&other, &own, Retention::Delete);
         assert_eq!(both, [other.to_vec(), ours].concat());
-        assert_eq!(owners(&both, &own, Retention::Retain), other);
-        let kept = [stranger(true)];
-        assert_eq!(owners(&kept, &own, Retention::Delete), kept);
+        assert_eq!(desired_owners(&both, &own, Retention::Retain), other);
+        let kept = [foreign_owner(true)];
+        assert_eq!(desired_owners(&kept, &own, Retention::Delete), kept);
     }
 }

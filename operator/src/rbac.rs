@@ -2,7 +2,7 @@
 //! gen`). A test checks the table against the kinds and verbs that the code uses.
 
 /// The permissions on one resource.
-pub struct Right {
+pub struct Permission {
     /// The API group. Empty for the core group.
     pub group: &'static str,
     /// The resource name, as in API paths.
@@ -15,24 +15,25 @@ pub struct Right {
     pub reason: &'static str,
 }
 
-const WATCH: &[&str] = &["list", "watch"];
-/// Server-side apply of a missing object also needs `create`.
-const APPLY: &[&str] = &["list", "watch", "create", "patch"];
-const MANAGE: &[&str] = &["list", "watch", "create", "patch", "delete"];
-/// Verbs for objects that may outlive their owner for a queue's sake, and are deleted with the
-/// queue.
-const OUTLIVES: &[&str] = &["get", "list", "watch", "create", "patch", "delete"];
-const STATUS: &[&str] = &["patch"];
-const OWN: &[&str] = &["update"];
+const WATCH_VERBS: &[&str] = &["list", "watch"];
+/// RBAC verbs for watching objects and writing them with server-side apply, which also needs
+/// `create` for a missing object.
+const APPLY_VERBS: &[&str] = &["list", "watch", "create", "patch"];
+const MANAGE_VERBS: &[&str] = &["list", "watch", "create", "patch", "delete"];
+/// RBAC verbs for objects that may outlive their owner while a queue drains, and that the operator
+/// deletes with the queue.
+const OWNERLESS_OBJECT_VERBS: &[&str] = &["get", "list", "watch", "create", "patch", "delete"];
+const STATUS_VERBS: &[&str] = &["patch"];
+const FINALIZER_VERBS: &[&str] = &["update"];
 
-const fn right(
+const fn permission(
     group: &'static str,
     resource: &'static str,
     kind: &'static str,
     verbs: &'static [&'static str],
     reason: &'static str,
-) -> Right {
-    Right {
+) -> Permission {
+    Permission {
         group,
         resource,
         kind,
@@ -49,142 +50,226 @@ const OWNER_REASON: &str =
     "blockOwnerDeletion in what belongs to it, where the API server asks for that";
 
 /// All cluster-wide permissions. The Lease is covered by a Role in the operator's own namespace.
-pub const RIGHTS: &[Right] = &[
-    right(
+pub const PERMISSIONS: &[Permission] = &[
+    permission(
         POSTROAD,
         "relayclusters",
         "RelayCluster",
         &["get", "list", "watch"],
         READ_ONLY_REASON,
     ),
-    right(POSTROAD, "edgepools", "EdgePool", WATCH, READ_ONLY_REASON),
-    right(
+    permission(
+        POSTROAD,
+        "edgepools",
+        "EdgePool",
+        WATCH_VERBS,
+        READ_ONLY_REASON,
+    ),
+    permission(
         POSTROAD,
         "queuepools",
         "QueuePool",
         &["list", "watch", "patch"],
         "read, and held by a finalizer while volumes with mail would go with it",
     ),
-    right(
+    permission(
         POSTROAD,
         "deliverypools",
         "DeliveryPool",
-        WATCH,
+        WATCH_VERBS,
         READ_ONLY_REASON,
     ),
-    right(
+    permission(
         POSTROAD,
         "relaydomains",
         "RelayDomain",
-        WATCH,
+        WATCH_VERBS,
         READ_ONLY_REASON,
     ),
-    right(POSTROAD, "eventsinks", "EventSink", WATCH, READ_ONLY_REASON),
-    right(
+    permission(
+        POSTROAD,
+        "eventsinks",
+        "EventSink",
+        WATCH_VERBS,
+        READ_ONLY_REASON,
+    ),
+    permission(
         POSTROAD,
         "submissionaccounts",
         "SubmissionAccount",
-        WATCH,
+        WATCH_VERBS,
         READ_ONLY_REASON,
     ),
-    right(
+    permission(
         POSTROAD,
         "dkimkeys",
         "DkimKey",
         &["get", "list", "watch", "create", "delete"],
         "keys are made and end; none is changed",
     ),
-    right(POSTROAD, "relayclusters/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "edgepools/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "queuepools/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "deliverypools/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "relaydomains/status", "", STATUS, STATUS_REASON),
-    right(
+    permission(
+        POSTROAD,
+        "relayclusters/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "edgepools/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "queuepools/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "deliverypools/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "relaydomains/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(
         POSTROAD,
         "submissionaccounts/status",
         "",
-        STATUS,
+        STATUS_VERBS,
         STATUS_REASON,
     ),
-    right(POSTROAD, "eventsinks/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "dkimkeys/status", "", STATUS, STATUS_REASON),
-    right(POSTROAD, "relayclusters/finalizers", "", OWN, OWNER_REASON),
-    right(POSTROAD, "edgepools/finalizers", "", OWN, OWNER_REASON),
-    right(POSTROAD, "queuepools/finalizers", "", OWN, OWNER_REASON),
-    right(POSTROAD, "deliverypools/finalizers", "", OWN, OWNER_REASON),
-    right(POSTROAD, "relaydomains/finalizers", "", OWN, OWNER_REASON),
-    right(POSTROAD, "dkimkeys/finalizers", "", OWN, OWNER_REASON),
-    right(
+    permission(
+        POSTROAD,
+        "eventsinks/status",
+        "",
+        STATUS_VERBS,
+        STATUS_REASON,
+    ),
+    permission(POSTROAD, "dkimkeys/status", "", STATUS_VERBS, STATUS_REASON),
+    permission(
+        POSTROAD,
+        "relayclusters/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "edgepools/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "queuepools/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "deliverypools/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "relaydomains/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
+        POSTROAD,
+        "dkimkeys/finalizers",
+        "",
+        FINALIZER_VERBS,
+        OWNER_REASON,
+    ),
+    permission(
         "",
         "secrets",
         "Secret",
         &["get", "list", "watch", "create", "patch", "delete"],
         "certificates, sealing keys, signing keys, passwords that accounts and smart hosts name; keys that never sign again are deleted",
     ),
-    right(
+    permission(
         "",
         "configmaps",
         "ConfigMap",
-        OUTLIVES,
+        OWNERLESS_OBJECT_VERBS,
         "what nodes trust, and pools' own resources",
     ),
-    right(
+    permission(
         "",
         "services",
         "Service",
-        APPLY,
+        APPLY_VERBS,
         "in front of edge and queue pools",
     ),
-    right(
+    permission(
         "",
         "pods",
         "Pod",
-        MANAGE,
+        MANAGE_VERBS,
         "queue nodes; all nodes are annotated during a CA rotation",
     ),
-    right(
+    permission(
         "",
         "persistentvolumeclaims",
         "PersistentVolumeClaim",
-        MANAGE,
+        MANAGE_VERBS,
         "of queue nodes",
     ),
-    right(
+    permission(
         "",
         "namespaces",
         "Namespace",
         &["get"],
         "a RelayCluster admits them by their labels",
     ),
-    right(
+    permission(
         "apps",
         "deployments",
         "Deployment",
-        OUTLIVES,
+        OWNERLESS_OBJECT_VERBS,
         "edge and delivery pools",
     ),
-    right(
+    permission(
         "policy",
         "poddisruptionbudgets",
         "PodDisruptionBudget",
         &["get", "create", "patch", "delete"],
         "of pools with several nodes",
     ),
-    right(
+    permission(
         "networking.k8s.io",
         "networkpolicies",
         "NetworkPolicy",
         &["get", "create", "patch", "delete"],
         "who reaches which pool",
     ),
-    right(
+    permission(
         "cert-manager.io",
         "certificates",
         "Certificate",
         &["get", "create", "patch", "delete"],
         "of edge pools that name an issuer",
     ),
-    right(
+    permission(
         "events.k8s.io",
         "events",
         "",
@@ -193,10 +278,10 @@ pub const RIGHTS: &[Right] = &[
     ),
 ];
 
-/// The `rules` of the ClusterRole.
+/// Returns the `rules` of the operator's ClusterRole, as YAML.
 pub fn rules() -> String {
     let mut text = String::from("# Written by `cargo run -p gen` from operator/src/rbac.rs.\n");
-    for right in RIGHTS {
+    for right in PERMISSIONS {
         let list = |items: &[&str]| items.join(", ");
         text += &format!(
             "# {}\n- apiGroups: [{:?}]\n  resources: [{}]\n  verbs: [{}]\n",

@@ -8,12 +8,12 @@ use crate::rbac::*;
 
 /// Collects this package's sources, one string per file, with whitespace collapsed and removed
 /// inside calls.
-fn sources(folder: &Path, into: &mut Vec<String>) {
+fn collect_sources(folder: &Path, into: &mut Vec<String>) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if path.is_dir() {
-            sources(&path, into);
+            collect_sources(&path, into);
         } else if !name.starts_with("rbac") {
             let text = fs::read_to_string(&path).expect("text");
             let words: Vec<&str> = text.split_whitespace().collect();
@@ -62,10 +62,10 @@ fn verbs(function: &str, name: &str) -> BTreeSet<&'static str> {
 }
 
 /// Returns the kinds and verbs that the source code uses.
-fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
+fn verbs_used_by_kind() -> BTreeMap<String, BTreeSet<&'static str>> {
     let mut files = Vec::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    sources(&folder, &mut files);
+    collect_sources(&folder, &mut files);
     let mut used: BTreeMap<String, BTreeSet<&'static str>> = BTreeMap::new();
     for text in &files {
         let mut note = |kind: &str, verbs: &[&'static str]| {
@@ -74,7 +74,8 @@ fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
         for watched in ["api::<", ".controller::<"] {
             identifiers_after(text, watched).for_each(|kind| note(kind, &["list", "watch"]));
         }
-        // One function returns the API, and others in the file bind it to that function's name.
+        // Find the functions that return an `Api`. Their callers in the file bind the result to a
+        // variable with the function's name.
         let given = text.split("fn ").filter_map(|function| {
             let (name, rest) = function.split_once('(')?;
             let (head, _) = rest.split_once('{')?;
@@ -89,7 +90,7 @@ fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
                 let verbs: Vec<&str> = verbs(function, name).into_iter().collect();
                 note(kind, &verbs);
             }
-            for call in function.split("of_cluster(").skip(1) {
+            for call in function.split("list_in_cluster(").skip(1) {
                 let closure = call.split('|').nth(1).unwrap_or_default();
                 identifiers_after(closure, ": &").for_each(|kind| note(kind, &["list"]));
             }
@@ -100,12 +101,12 @@ fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
 }
 
 #[test]
-fn the_table_has_what_the_code_does_and_no_more() {
-    let mut used = used();
+fn rbac_table_matches_the_verbs_the_code_uses() {
+    let mut used = verbs_used_by_kind();
     let lease = used.remove("Lease");
     assert!(lease.is_some(), "the Lease has a Role of its own");
     let mut table: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for right in RIGHTS.iter().filter(|right| !right.kind.is_empty()) {
+    for right in PERMISSIONS.iter().filter(|right| !right.kind.is_empty()) {
         let verbs = right.verbs.iter().copied().collect();
         table.insert(right.kind.to_owned(), verbs);
     }
@@ -113,7 +114,7 @@ fn the_table_has_what_the_code_does_and_no_more() {
 }
 
 #[test]
-fn the_chart_grants_what_the_table_says() {
+fn chart_cluster_role_matches_the_rbac_table() {
     let charts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../charts/postroad");
     let granted = fs::read_to_string(charts.join("cluster-role.yaml")).expect("generated");
     assert_eq!(granted, rules(), "run `cargo run -p gen`");
@@ -125,7 +126,7 @@ fn the_chart_grants_what_the_table_says() {
 #[test]
 fn user_resources_are_read_only_and_rules_are_unique() {
     let mut seen = BTreeSet::new();
-    for right in RIGHTS {
+    for right in PERMISSIONS {
         assert!(
             seen.insert((right.group, right.resource)),
             "{}",

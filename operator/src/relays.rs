@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use gateway::{Directory, Queue, Relay, Status};
+use gateway::{QueueDirectory, QueueEndpoints, RelayTarget, Status};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
 use resource::{QueuePool, RelayDomain};
@@ -21,7 +21,7 @@ pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()
     };
     let config = gateway::Config {
         reviewer: Arc::new(client.clone()),
-        directory: Arc::new(Relays(client.clone())),
+        directory: Arc::new(RelayDirectory(client.clone())),
         state_dir: settings.state.join("gateway"),
         cache_ttl: gateway::CACHE_TTL,
     };
@@ -31,18 +31,18 @@ pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()
     })
 }
 
-struct Relays(Client);
+struct RelayDirectory(Client);
 
 #[gateway::async_trait]
-impl Directory for Relays {
-    async fn find(&self, relay: &Relay) -> Result<Queue, Status> {
-        let Relay {
+impl QueueDirectory for RelayDirectory {
+    async fn find(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status> {
+        let RelayTarget {
             namespace,
             name,
             tenant,
         } = relay.clone();
-        // Permissions in one namespace must not give access to every relay in the Kubernetes
-        // cluster.
+        // Require an accepted RelayDomain of the tenant on this relay. Permissions in one namespace
+        // must not give access to every relay in the Kubernetes cluster.
         if let Some(tenant) = tenant {
             let domains: Api<RelayDomain> = Api::namespaced(self.0.clone(), &tenant);
             let listed = domains.list(&ListParams::default()).await;
@@ -59,7 +59,7 @@ impl Directory for Relays {
         }
         let pools: Api<QueuePool> = Api::namespaced(self.0.clone(), &namespace);
         let listed = pools.list(&ListParams::default()).await;
-        let pool = oldest(&listed.map_err(unavailable)?.items, &name);
+        let pool = oldest_queue_pool(&listed.map_err(unavailable)?.items, &name);
         let ca = pki::find_ca(&self.0, &namespace, &name).await;
         let (Some(pool), Some(ca)) = (pool, ca.map_err(unavailable)?) else {
             return Err(Status::not_found(format!(
@@ -67,9 +67,9 @@ impl Directory for Relays {
                  against `kubectl get relayclusters,queuepools`"
             )));
         };
-        Ok(Queue {
+        Ok(QueueEndpoints {
             service: names::queue_service(&pool, &namespace),
-            has_node: Box::new(move |address| is_node(&pool, &namespace, address)),
+            has_node: Box::new(move |address| is_queue_node_address(&pool, &namespace, address)),
             ca,
         })
     }
@@ -81,7 +81,7 @@ fn unavailable(error: impl std::fmt::Display) -> Status {
 
 /// Returns the name of a relay's oldest queue pool. A deleted pool counts if there is no other,
 /// because users need to see the mail that it waits for.
-fn oldest(all: &[QueuePool], relay: &str) -> Option<String> {
+fn oldest_queue_pool(all: &[QueuePool], relay: &str) -> Option<String> {
     let own = all
         .iter()
         .filter(|pool| pool.spec.cluster_ref.name == relay);
@@ -93,7 +93,7 @@ fn oldest(all: &[QueuePool], relay: &str) -> Option<String> {
     ranked.min().map(|(.., name)| name)
 }
 
-fn is_node(pool: &str, namespace: &str, address: &str) -> bool {
+fn is_queue_node_address(pool: &str, namespace: &str, address: &str) -> bool {
     let mut numbers = address
         .split(['-', '.'])
         .filter_map(|part| part.parse::<u64>().ok());
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn only_the_client_ports_of_the_pools_own_pods_are_nodes() {
         let own = "eu-1-queue-12.eu-1-queue-peers.mail.svc:7100";
-        assert!(is_node("eu-1", "mail", own));
+        assert!(is_queue_node_address("eu-1", "mail", own));
         for (part, other) in [
             (":7100", ":7101"),
             (".mail.", ".shop."),
@@ -119,7 +119,7 @@ mod tests {
             ("-12.", "-12.x."),
         ] {
             assert!(
-                !is_node("eu-1", "mail", &own.replace(part, other)),
+                !is_queue_node_address("eu-1", "mail", &own.replace(part, other)),
                 "{other}"
             );
         }

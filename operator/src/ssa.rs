@@ -73,7 +73,7 @@ where
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let mut object = object.clone();
     if object["metadata"]["ownerReferences"][0].is_null() {
-        crate::gitops::protect(&mut object);
+        crate::gitops::protect_from_pruning(&mut object);
     }
     api.patch(name, &controller.params(), &Patch::Apply(object))
         .await
@@ -104,7 +104,7 @@ where
 }
 
 /// Returns owner references that make a child be deleted with `object`.
-pub fn owner<K: Resource<DynamicType = ()>>(object: &K) -> Value {
+pub fn owner_references<K: Resource<DynamicType = ()>>(object: &K) -> Value {
     json!([object.controller_owner_ref(&())])
 }
 
@@ -124,7 +124,8 @@ mod tests {
     use super::*;
     use crate::names::INSTANCE;
 
-    /// Delivery pools have no owner while their queue has `whenDeleted: Delete`.
+    /// An object without an owner must lose the instance label, or Argo CD would prune it. Delivery
+    /// pool objects have no owner while their queue has `whenDeleted: Delete`.
     #[tokio::test]
     async fn only_objects_with_an_owner_keep_the_label_that_argo_cd_tracks() {
         let echo: Router = Router::new().fallback(|body: String| async move { body });

@@ -12,14 +12,15 @@ use crate::settings::LogFormat;
 
 /// The log filter unless `POSTROAD_LOG` is set. `kube_client::client` logs an unparsable response
 /// in full as a warning, and that may be a Secret.
-const FILTER: &str = "info,kube_client=warn,kube_client::client=error,kube_runtime=warn";
+const DEFAULT_LOG_FILTER: &str =
+    "info,kube_client=warn,kube_client::client=error,kube_runtime=warn";
 
 /// Sets up logging to standard error.
 pub fn start_logs(format: LogFormat) {
-    let wanted = std::env::var("POSTROAD_LOG").unwrap_or_else(|_| FILTER.into());
+    let wanted = std::env::var("POSTROAD_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.into());
     let (filter, parse_error) = match EnvFilter::try_new(&wanted) {
         Ok(filter) => (filter, None),
-        Err(error) => (EnvFilter::new(FILTER), Some(error)),
+        Err(error) => (EnvFilter::new(DEFAULT_LOG_FILTER), Some(error)),
     };
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -62,7 +63,7 @@ pub fn start_metrics() -> anyhow::Result<PrometheusHandle> {
 }
 
 /// Starts the counters of a controller at 0.
-pub fn start_controller(kind: &str) {
+pub fn init_controller_metrics(kind: &str) {
     for outcome in ["done", "failed"] {
         let labels = [("kind", kind.to_owned()), ("outcome", outcome.to_owned())];
         metrics::counter!("postroad_operator_reconciliations_total", &labels).increment(0);
@@ -101,6 +102,6 @@ mod tests {
     fn the_chart_keeps_answers_of_the_api_server_out_of_the_log() {
         let values = include_str!("../../charts/postroad/values.yaml");
         let filter = values.lines().find_map(|line| line.strip_prefix("log: "));
-        assert_eq!(filter, Some(super::FILTER));
+        assert_eq!(filter, Some(super::DEFAULT_LOG_FILTER));
     }
 }

@@ -17,15 +17,15 @@ use crate::conditions::find;
 pub type ClusterKey = (String, String);
 
 /// Returns the key of a pool's cluster, which is in the same namespace.
-pub fn home<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> ClusterKey {
+pub fn pool_cluster_key<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> ClusterKey {
     (pool.namespace().unwrap_or_default(), cluster.name.clone())
 }
 
 /// Returns a mapper for a watch on `Other`. It yields the controller's own objects that belong to
 /// the same cluster.
-pub fn of_same_cluster<K, Other>(
+pub fn same_cluster_mapper<K, Other>(
     own: Store<K>,
-    home_of: fn(&K) -> ClusterKey,
+    own_cluster_key: fn(&K) -> ClusterKey,
     home: fn(&Other) -> ClusterKey,
 ) -> impl Fn(Other) -> Vec<ObjectRef<K>> + Send + Sync + 'static
 where
@@ -33,9 +33,9 @@ where
     Other: Resource + HasStatus + 'static,
     Other::Status: Clone + PartialEq + DependedOnStatus + Send + 'static,
 {
-    of_same_cluster_by(
+    same_cluster_mapper_by(
         own,
-        home_of,
+        own_cluster_key,
         home,
         <Other::Status as DependedOnStatus>::relevant_part,
     )
@@ -47,10 +47,10 @@ pub fn relevant_to_domains(status: &RelayClusterStatus) -> Option<String> {
     status.cluster_id.clone()
 }
 
-/// Like [`of_same_cluster`], for objects that depend on another part of the status.
-pub fn of_same_cluster_by<K, Other>(
+/// Like [`same_cluster_mapper`], for objects that depend on another part of the status.
+pub fn same_cluster_mapper_by<K, Other>(
     own: Store<K>,
-    home_of: fn(&K) -> ClusterKey,
+    own_cluster_key: fn(&K) -> ClusterKey,
     home: fn(&Other) -> ClusterKey,
     relevant_part: fn(&Other::Status) -> Option<String>,
 ) -> impl Fn(Other) -> Vec<ObjectRef<K>> + Send + Sync + 'static
@@ -65,7 +65,7 @@ where
             return Vec::new();
         }
         let home = home(&other);
-        let found: Vec<Arc<K>> = own.state_filter(|object| home_of(object) == home);
+        let found: Vec<Arc<K>> = own.state_filter(|object| own_cluster_key(object) == home);
         found
             .iter()
             .map(|object| ObjectRef::from_obj(&**object))
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ca_rotation_wakes_no_domain() {
+    fn ca_rotation_triggers_no_domain_reconcile() {
         let changes = ChangeTracker::<RelayClusterStatus>::default();
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         for (id, expiry, wakes) in [
@@ -184,9 +184,9 @@ mod tests {
         for pool in [pool("out", "postroad"), pool("other", "elsewhere")] {
             writer.apply_watcher_event(&Event::Apply(pool));
         }
-        let wakes = of_same_cluster(
+        let wakes = same_cluster_mapper(
             store,
-            |pool: &DeliveryPool| home(pool, &pool.spec.cluster_ref),
+            |pool: &DeliveryPool| pool_cluster_key(pool, &pool.spec.cluster_ref),
             |cluster: &RelayCluster| (cluster.namespace().unwrap_or_default(), cluster.name_any()),
         );
         let woken = |cluster: &RelayCluster| {
@@ -209,7 +209,8 @@ mod tests {
         assert_eq!(woken(&cluster), ["out"], "another CA");
         cluster.metadata.generation = Some(2);
         assert_eq!(woken(&cluster), ["out"]);
-        // The deletion event.
+        // An event with nothing changed is how a deletion appears, so it must trigger the pools
+        // too.
         assert_eq!(woken(&cluster), ["out"]);
         cluster.metadata.namespace = Some("another".into());
         assert!(woken(&cluster).is_empty(), "pools live with their cluster");

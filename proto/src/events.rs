@@ -36,7 +36,7 @@ impl From<&Event> for v1::Event {
                 principal: (*it.principal).to_owned(),
                 listener: (*it.listener).to_owned(),
                 tls: (*it.tls).to_owned(),
-                is_report: it.is_report,
+                is_report: it.is_dsn,
             })),
             Detail::Attempt(it) => Some(Wire::Attempt(v1::EventAttempt {
                 number: it.number,
@@ -49,9 +49,9 @@ impl From<&Event> for v1::Event {
                 reason: it.reason.map_or(0, |reason| reason as u32),
                 smart_host: it.smart_host,
                 duration_ms: it.duration_ms,
-                retry_ms: it.retry_ms,
+                retry_ms: it.retry_at_ms,
                 ambiguous: it.ambiguous,
-                corrects: it.corrects,
+                corrects: it.supersedes_failure,
             })),
             Detail::Feedback(it) => Some(Wire::Feedback(v1::EventFeedback {
                 reporter: (*it.reporter).to_owned(),
@@ -99,7 +99,7 @@ impl TryFrom<v1::Event> for Event {
                 principal: it.principal.into(),
                 listener: it.listener.into(),
                 tls: it.tls.into(),
-                is_report: it.is_report,
+                is_dsn: it.is_report,
             }),
             Some(Wire::Attempt(it)) => Detail::Attempt(Attempt {
                 number: it.number,
@@ -112,9 +112,9 @@ impl TryFrom<v1::Event> for Event {
                 reason: Reason::from_number(it.reason),
                 smart_host: it.smart_host,
                 duration_ms: it.duration_ms,
-                retry_ms: it.retry_ms,
+                retry_at_ms: it.retry_ms,
                 ambiguous: it.ambiguous,
-                corrects: it.corrects,
+                supersedes_failure: it.corrects,
             }),
             Some(Wire::Feedback(it)) => Detail::Feedback(Feedback {
                 reporter: it.reporter.into(),
@@ -191,7 +191,7 @@ impl TryFrom<v1::EventFilter> for Filter {
 impl From<&ReportQuery> for v1::ReportQuery {
     fn from(query: &ReportQuery) -> Self {
         Self {
-            by: query.by.iter().map(ToString::to_string).collect(),
+            by: query.group_by.iter().map(ToString::to_string).collect(),
             tenant: query.tenant.clone(),
             domain: query.domain.clone(),
             class: query.class.clone(),
@@ -207,7 +207,7 @@ impl TryFrom<v1::ReportQuery> for ReportQuery {
 
     fn try_from(query: v1::ReportQuery) -> Result<Self, Self::Error> {
         Ok(Self {
-            by: query
+            group_by: query
                 .by
                 .iter()
                 .map(|by| by.parse())

@@ -15,8 +15,8 @@ pub mod v1 {
     include!("gen/postroad.v1.rs");
 }
 
-/// Prefix of the reason given when a lane is parked or an item deferred because of a limit rather
-/// than a failure.
+/// Prefix of the reason text given when delivery to a destination is paused, or a queue item is
+/// deferred, because of a rate or connection limit rather than a failure.
 pub const WAITING_FOR_LIMIT: &str = "waiting for a limit: ";
 
 /// Encodes a message ID for the wire: 16 bytes, big endian.

@@ -24,9 +24,9 @@ use crate::{Common, KeepRunning, machine};
 
 /// First client port of the queue nodes, followed by their peer ports. It is below Linux's
 /// ephemeral range.
-const PORT: u16 = 27_100;
+const FIRST_PORT: u16 = 27_100;
 /// Timeout for every shard to get a leader.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Unmeasured warm-up time for connections, caches and the first segments.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// The number of recipient domains.
@@ -85,11 +85,11 @@ impl Measurements {
 /// Runs the benchmark and prints the results.
 pub fn run(
     options: &Options,
-    go_on: &KeepRunning,
+    keep_running: &KeepRunning,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<()> {
     let common = &options.common;
-    let facts = machine::facts(&common.dir)?;
+    let facts = machine::report_machine(&common.dir)?;
     let program = common.program()?;
     let (mut bare, mut kept, mut grpc) = (
         Measurements::new("raft and log"),
@@ -99,7 +99,7 @@ pub fn run(
     // Interleave the systems, so that a slow period of the disk affects all equally.
     for _ in 0..common.runs() {
         for (figures, recycle) in [(&mut bare, true), (&mut kept, false)] {
-            let dir = directory(common)?;
+            let dir = temp_dir(common)?;
             let load = Load {
                 entry_bytes: options.octets,
                 in_flight: options.in_flight,
@@ -107,9 +107,11 @@ pub fn run(
                 measured: common.duration(),
                 recycle,
             };
-            figures.rates.push(bare::run(dir.path(), load, go_on)?);
+            figures
+                .rates
+                .push(bare::run(dir.path(), load, keep_running)?);
         }
-        let (rate, client_us) = runtime.block_on(through_grpc(options, &program, go_on))?;
+        let (rate, client_us) = runtime.block_on(measure_grpc(options, &program, keep_running))?;
         grpc.rates.push(rate);
         grpc.client_us.push(client_us);
     }
@@ -125,7 +127,7 @@ pub fn run(
         "{} octets, {} in flight, 3 replicas",
         options.octets, options.in_flight
     );
-    println!("{}", table.head());
+    println!("{}", table.header());
     for figures in [&bare, &kept, &grpc] {
         println!(
             "{}",
@@ -151,34 +153,41 @@ pub fn run(
     Ok(())
 }
 
-fn directory(common: &Common) -> Result<tempfile::TempDir> {
+fn temp_dir(common: &Common) -> Result<tempfile::TempDir> {
     Ok(tempfile::Builder::new()
         .prefix("postroad-bench-")
         .tempdir_in(&common.dir)?)
 }
 
 /// Runs once over gRPC. Returns the rate and the client's CPU time per entry, in microseconds.
-async fn through_grpc(
+async fn measure_grpc(
     options: &Options,
     program: &std::path::Path,
-    go_on: &KeepRunning,
+    keep_running: &KeepRunning,
 ) -> Result<(Rate, f64)> {
     // Created before the cluster, so that it is dropped after the cluster has stopped.
-    let dir = directory(&options.common)?;
+    let dir = temp_dir(&options.common)?;
     let command = || std::process::Command::new(program);
-    let cluster = Cluster::queue(dir.path(), 3, options.shards, PORT, &command)?;
+    let cluster = Cluster::queue(dir.path(), 3, options.shards, FIRST_PORT, &command)?;
     let (message_bytes, in_flight) = (options.octets, options.in_flight);
-    drive(&cluster, &options.common, message_bytes, in_flight, go_on).await
+    measure_appends(
+        &cluster,
+        &options.common,
+        message_bytes,
+        in_flight,
+        keep_running,
+    )
+    .await
 }
 
 /// Appends as fast as possible with `in_flight` concurrent messages. Returns the rate and the
 /// client's CPU time per entry, in microseconds.
-pub(crate) async fn drive(
+pub(crate) async fn measure_appends(
     cluster: &Cluster,
     common: &Common,
     message_bytes: usize,
     in_flight: usize,
-    go_on: &KeepRunning,
+    keep_running: &KeepRunning,
 ) -> Result<(Rate, f64)> {
     let client = QueueClient::new(ClientConfig {
         endpoints: cluster.endpoints().to_vec(),
@@ -208,11 +217,11 @@ pub(crate) async fn drive(
     let pids = cluster.pids();
     let sample = || {
         let done = done.load(Ordering::Relaxed);
-        (done, child::cpu(&pids), child::own_cpu())
+        (done, child::process_tree_cpu_time(&pids), child::own_cpu())
     };
     let ((before, cpu_before, own_before), begun) = (sample(), Instant::now());
     while begun.elapsed() < common.duration() {
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         tokio::select! {
             ended = appending.join_next() => bail!("an append ended with {ended:?}"),
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
@@ -232,7 +241,7 @@ pub(crate) async fn drive(
 
 /// Waits until every shard accepts an append.
 async fn wait_for_leaders(client: &QueueClient, body: &Bytes) -> Result<()> {
-    let view = client.ready(START_LIMIT).await?;
+    let view = client.ready(START_TIMEOUT).await?;
     for shard in 0..view.shards() {
         let id = loop {
             let id = client.new_message_id(queue::wall_ms(), rand::random());
@@ -243,11 +252,11 @@ async fn wait_for_leaders(client: &QueueClient, body: &Bytes) -> Result<()> {
         };
         let first = queue::message(id, "first@destination.test", body);
         let what = proto::v1::append_request::What::Append(first);
-        let outcome = tokio::time::timeout(START_LIMIT, client.append(shard, what)).await;
+        let outcome = tokio::time::timeout(START_TIMEOUT, client.append(shard, what)).await;
         ensure!(
             matches!(outcome, Ok(AppendResult::Created)),
             "shard {shard} takes nothing after {} s: {outcome:?}",
-            START_LIMIT.as_secs()
+            START_TIMEOUT.as_secs()
         );
     }
     Ok(())

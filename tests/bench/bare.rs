@@ -53,8 +53,8 @@ pub struct Load {
     pub warm_up: Duration,
     /// The measured time.
     pub measured: Duration,
-    /// Whether segments are recycled once their entries are applied. Otherwise everything is kept,
-    /// as in a queue with a backlog.
+    /// Whether log segments are recycled once their entries are applied. Otherwise everything is
+    /// kept, as in a queue with a backlog.
     pub recycle: bool,
 }
 
@@ -70,14 +70,14 @@ pub struct Rate {
 enum Event {
     /// A message from another replica.
     Message(Bytes),
-    /// The log has persisted everything up to this Ready number.
+    /// The log has persisted everything up to the raft-rs `Ready` batch with this number.
     Persisted(u64),
 }
 
 struct Write {
     task: WriteTask,
     /// Messages to send once the write is durable.
-    after: Vec<Message>,
+    messages_after_persist: Vec<Message>,
     /// Index and term of the last entry that is no longer needed.
     truncated: (u64, u64),
 }
@@ -89,7 +89,7 @@ struct Shared {
 }
 
 /// Measures once, with logs under `dir`.
-pub fn run(dir: &Path, load: Load, go_on: &KeepRunning) -> Result<Rate> {
+pub fn run(dir: &Path, load: Load, keep_running: &KeepRunning) -> Result<Rate> {
     let shared = Arc::new(Shared::default());
     let (mails, peers): (Vec<_>, Vec<_>) = (1..=REPLICAS)
         .map(|_| channel())
@@ -101,10 +101,10 @@ pub fn run(dir: &Path, load: Load, go_on: &KeepRunning) -> Result<Rate> {
             .map(|(id, inbox)| {
                 let (peers, shared) = (peers.clone(), shared.clone());
                 let dir = dir.join(format!("bare-{id}"));
-                scope.spawn(move || replica(id, &dir, load, inbox, &peers, &shared))
+                scope.spawn(move || run_replica(id, &dir, load, inbox, &peers, &shared))
             })
             .collect();
-        let rate = watch(load, &shared, go_on);
+        let rate = measure_commit_rate(load, &shared, keep_running);
         shared.stop.store(true, Ordering::Relaxed);
         for replica in replicas {
             let ended = replica.join();
@@ -114,13 +114,16 @@ pub fn run(dir: &Path, load: Load, go_on: &KeepRunning) -> Result<Rate> {
     })
 }
 
-fn watch(load: Load, shared: &Shared, go_on: &KeepRunning) -> Result<Rate> {
+fn measure_commit_rate(load: Load, shared: &Shared, keep_running: &KeepRunning) -> Result<Rate> {
     let pause = |length: Duration| {
         let until = Instant::now() + length;
-        while go_on.is_set() && !shared.stop.load(Ordering::Relaxed) && Instant::now() < until {
+        while keep_running.is_set()
+            && !shared.stop.load(Ordering::Relaxed)
+            && Instant::now() < until
+        {
             std::thread::sleep(Duration::from_millis(10));
         }
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         Ok(())
     };
     pause(load.warm_up)?;
@@ -141,7 +144,7 @@ fn watch(load: Load, shared: &Shared, go_on: &KeepRunning) -> Result<Rate> {
     })
 }
 
-fn replica(
+fn run_replica(
     id: u64,
     dir: &Path,
     load: Load,
@@ -154,7 +157,7 @@ fn replica(
     let (writes, waiting) = channel();
     std::thread::scope(|scope| {
         let own = peers[id as usize - 1].clone();
-        let log = scope.spawn(move || write(writer, &waiting, peers, &own, load.recycle));
+        let log = scope.spawn(move || run_log_writer(writer, &waiting, peers, &own, load.recycle));
         let raft = Replica::new(id, load, inbox, peers, writes).and_then(|mut r| r.run(shared));
         // When one replica stops, stop all of them.
         shared.stop.store(true, Ordering::Relaxed);
@@ -166,7 +169,7 @@ fn replica(
 }
 
 /// Runs the log thread, which batches all pending writes into one write and one flush.
-fn write(
+fn run_log_writer(
     mut writer: LogWriter,
     waiting: &Receiver<Write>,
     peers: &[Sender<Event>],
@@ -175,12 +178,12 @@ fn write(
 ) -> Result<()> {
     let segments = writer.segments();
     while let Ok(first) = waiting.recv() {
-        let mut bytes = octets(&first.task);
+        let mut bytes = task_bytes(&first.task);
         let mut batch = vec![first];
         while bytes < WRITE_BYTES
             && let Ok(next) = waiting.try_recv()
         {
-            bytes += octets(&next.task);
+            bytes += task_bytes(&next.task);
             batch.push(next);
         }
         let truncated = batch.last().map_or((0, 0), |write| write.truncated);
@@ -188,7 +191,7 @@ fn write(
         let mut after = Vec::new();
         for write in batch {
             tasks.push(write.task);
-            after.extend(write.after);
+            after.extend(write.messages_after_persist);
         }
         writer.write(&tasks)?;
         send(peers, after);
@@ -196,7 +199,7 @@ fn write(
             let _ = own.send(Event::Persisted(last.number));
         }
         if recycle && truncated.0 > 0 {
-            writer.set_group_state(GROUP, truncated);
+            writer.set_truncation_point(GROUP, truncated);
             for segment in segments.truncatable() {
                 segments.release(segment);
             }
@@ -205,7 +208,7 @@ fn write(
     Ok(())
 }
 
-fn octets(task: &WriteTask) -> usize {
+fn task_bytes(task: &WriteTask) -> usize {
     task.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
@@ -227,7 +230,8 @@ struct Replica<'a> {
     peers: &'a [Sender<Event>],
     writes: Sender<Write>,
     body: Bytes,
-    /// The last Ready number sent to the log. `persisted` is the last one confirmed.
+    /// The number of the last raft-rs `Ready` batch sent to the log thread. `persisted` is the last
+    /// one confirmed as durable.
     written: u64,
     persisted: u64,
     /// Index and term of the last applied entry.
@@ -280,14 +284,14 @@ impl<'a> Replica<'a> {
             if !self.raw.has_ready() {
                 let pause = TICK.saturating_sub(ticked.elapsed());
                 if let Ok(event) = self.inbox.recv_timeout(pause) {
-                    self.take(event)?;
+                    self.handle_event(event)?;
                 }
             }
             for _ in 0..EVENT_BATCH {
                 let Ok(event) = self.inbox.try_recv() else {
                     break;
                 };
-                self.take(event)?;
+                self.handle_event(event)?;
             }
             if ticked.elapsed() >= TICK {
                 self.raw.tick();
@@ -295,14 +299,14 @@ impl<'a> Replica<'a> {
             }
             self.propose()?;
             while self.raw.has_ready() {
-                self.ready()?;
+                self.handle_ready()?;
             }
-            self.count(shared);
+            self.count_committed(shared);
         }
         Ok(())
     }
 
-    fn take(&mut self, event: Event) -> Result<()> {
+    fn handle_event(&mut self, event: Event) -> Result<()> {
         match event {
             Event::Message(bytes) => {
                 let (_, message) = from_wire(v1::RaftMessage::decode(bytes)?)?;
@@ -343,7 +347,7 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    fn ready(&mut self) -> Result<()> {
+    fn handle_ready(&mut self) -> Result<()> {
         let mut ready = self.raw.ready();
         send(self.peers, ready.take_messages());
         if let Some(last) = ready.take_committed_entries().last() {
@@ -379,7 +383,7 @@ impl<'a> Replica<'a> {
         };
         let write = Write {
             task,
-            after,
+            messages_after_persist: after,
             truncated: self.raw.store().last_compacted(),
         };
         match self.writes.send(write) {
@@ -388,8 +392,9 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Counts newly committed entries, which frees slots for new proposals.
-    fn count(&mut self, shared: &Shared) {
+    /// Counts newly committed entries and removes them from those in flight, which makes room for
+    /// new proposals.
+    fn count_committed(&mut self, shared: &Shared) {
         let committed = self.raw.raft.raft_log.committed;
         let mut done = 0;
         while self

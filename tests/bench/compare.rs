@@ -8,15 +8,15 @@ use ::harness::netns::Namespace;
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use crate::load::{Bench, LoadShape, Sink};
+use crate::load::{LoadDriver, LoadShape, Sink};
 use crate::report::Table;
 use crate::systems::{Kind, System};
 use crate::{KeepRunning, machine};
 
 const PAIRS: usize = 10;
-/// Runs of each build per pair. A shared machine's speed changes within seconds, so the runs are
-/// many and short.
-const TURNS: u64 = 12;
+/// Load runs of each build that add up to one pair of CPU measurements. A shared machine's speed
+/// changes within seconds, so the runs are many and short.
+const RUNS_PER_PAIR: u64 = 12;
 /// Student's t for 95 % and `PAIRS - 1` degrees of freedom.
 const STUDENT_T: f64 = 2.262;
 const SHAPE: LoadShape = LoadShape {
@@ -26,9 +26,9 @@ const SHAPE: LoadShape = LoadShape {
 };
 /// Time for the warm-up's background work to finish. It would otherwise count against the build
 /// warmed up last.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// A run that takes longer is considered hung.
-const RUN_LIMIT: Duration = Duration::from_secs(120);
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What is compared.
 #[derive(Clone, Debug, Args)]
@@ -52,16 +52,16 @@ pub struct Options {
 }
 
 /// One `postroad up` with its next hop.
-struct Side {
+struct BuildUnderTest {
     system: System,
     sink: Sink,
     namespace: Namespace,
 }
 
-impl Side {
-    fn start(program: &Path, resources: Option<&Path>, dir: &Path) -> Result<Side> {
+impl BuildUnderTest {
+    fn start(program: &Path, resources: Option<&Path>, dir: &Path) -> Result<BuildUnderTest> {
         let namespace = Namespace::new()?;
-        Ok(Side {
+        Ok(BuildUnderTest {
             sink: Sink::start(&namespace)?,
             system: System::start(
                 Kind::Up1,
@@ -74,52 +74,54 @@ impl Side {
         })
     }
 
-    fn bench<'a>(&'a self, go_on: &'a KeepRunning) -> Bench<'a> {
-        Bench {
+    fn bench<'a>(&'a self, keep_running: &'a KeepRunning) -> LoadDriver<'a> {
+        LoadDriver {
             namespace: &self.namespace,
             sink: &self.sink,
             pids: self.system.pids(),
-            go_on,
+            keep_running,
         }
     }
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
-    ::harness::postfix::installed()?;
-    machine::facts(&options.dir)?;
+pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+    ::harness::postfix::check_installed()?;
+    machine::report_machine(&options.dir)?;
     let sides = [
-        Side::start(
+        BuildUnderTest::start(
             &options.before,
             options.before_resources.as_deref(),
             &options.dir,
         )?,
-        Side::start(
+        BuildUnderTest::start(
             &options.after,
             options.after_resources.as_deref(),
             &options.dir,
         )?,
     ];
-    let benches = sides.each_ref().map(|side| side.bench(go_on));
+    let benches = sides.each_ref().map(|side| side.bench(keep_running));
     for bench in &benches {
-        bench.wait_until_relaying(RUN_LIMIT)?;
+        bench.wait_until_relaying(RUN_TIMEOUT)?;
         // Warm up until the log reuses its segments.
-        bench.send(SHAPE, 30 * options.messages, RUN_LIMIT)?;
+        bench.send(SHAPE, 30 * options.messages, RUN_TIMEOUT)?;
     }
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(SETTLE_TIME);
     let table = Table::new(&["before, ms", "after, ms", "ratio"]);
-    println!("{}", table.head());
+    println!("{}", table.header());
     let mut ratios = [0.0; PAIRS];
     for (pair, ratio) in ratios.iter_mut().enumerate() {
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         // Measure over the whole pair, because flushes and compactions continue during the other
         // build's turn.
-        let cpu = |side: usize| ::harness::child::cpu(&benches[side].pids).as_secs_f64();
+        let cpu = |side: usize| {
+            ::harness::child::process_tree_cpu_time(&benches[side].pids).as_secs_f64()
+        };
         let before = [0, 1].map(cpu);
-        for turn in 0..2 * TURNS as usize {
-            benches[(turn + pair) % 2].send(SHAPE, options.messages, RUN_LIMIT)?;
+        for turn in 0..2 * RUNS_PER_PAIR as usize {
+            benches[(turn + pair) % 2].send(SHAPE, options.messages, RUN_TIMEOUT)?;
         }
-        let messages = (TURNS * options.messages) as f64;
+        let messages = (RUNS_PER_PAIR * options.messages) as f64;
         let ms = [0, 1].map(|side| (cpu(side) - before[side]) * 1e3 / messages);
         *ratio = ms[1] / ms[0];
         println!(
@@ -127,13 +129,13 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
             table.row(&[ms[0], ms[1], *ratio].map(|figure| format!("{figure:.3}")))
         );
     }
-    let [low, mean, high] = interval(ratios);
+    let [low, mean, high] = confidence_interval(ratios);
     println!("after / before: {mean:.3}, 95 % interval {low:.3} to {high:.3}");
     Ok(())
 }
 
-/// Returns the lower confidence bound, the geometric mean and the upper confidence bound.
-fn interval(ratios: [f64; PAIRS]) -> [f64; 3] {
+/// Returns the lower 95 % confidence bound, the geometric mean and the upper bound of the ratios.
+fn confidence_interval(ratios: [f64; PAIRS]) -> [f64; 3] {
     let (logs, count) = (ratios.map(f64::ln), PAIRS as f64);
     let mean = logs.iter().sum::<f64>() / count;
     let squares: f64 = logs.iter().map(|log| (log - mean).powi(2)).sum();
@@ -147,7 +149,7 @@ mod tests {
 
     #[test]
     fn half_and_double_cancel_out() {
-        let found = interval(std::array::from_fn(|pair| [0.5, 2.0][pair % 2]));
+        let found = confidence_interval(std::array::from_fn(|pair| [0.5, 2.0][pair % 2]));
         assert_eq!(format!("{found:.2?}"), "[0.59, 1.00, 1.69]");
     }
 }

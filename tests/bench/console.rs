@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use futures::future::try_join_all;
-use harness::child::cpu;
+use harness::child::process_tree_cpu_time;
 use harness::process::{Client, Cluster, Load, Sink, Spec};
 use harness::program::DISK_BYTES;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -26,10 +26,11 @@ const CONSOLES: usize = 10;
 const DOMAIN: &str = "measured.test";
 /// A step that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The target duration of one turn.
-const TURN: Duration = Duration::from_secs(4);
-/// Warm-up messages, whose rate also determines the size of a turn.
-const WARM_UP: u64 = 2_000;
+/// The target duration of one throughput measurement, with or without consoles polling.
+const TURN_DURATION: Duration = Duration::from_secs(4);
+/// The number of warm-up messages. Their rate also determines how many messages each throughput
+/// measurement sends.
+const WARM_UP_MESSAGES: u64 = 2_000;
 
 /// The sizes.
 #[derive(Clone, Debug, Args)]
@@ -71,21 +72,21 @@ impl Console {
     async fn start(cluster: &Cluster) -> Result<Console> {
         let mut command = cluster.command(&["console", "--web-listen", "127.0.0.1:0", "-f"])?;
         let mut process = command
-            .arg(cluster.files())
+            .arg(cluster.resources_dir())
             .stdout(Stdio::piped())
             .spawn()?;
         let mut stdout = BufReader::new(process.stdout.as_mut().context("no output")?);
         let mut line = String::new();
         timeout(TIMEOUT, stdout.read_line(&mut line)).await??;
-        let address = between(&line, "http://", "/")?.to_owned();
+        let address = text_between(&line, "http://", "/")?.to_owned();
         let mut console = Console {
             process,
             address,
             cookie: String::new(),
         };
-        let login = between(&line, &console.address, "\n")?;
+        let login = text_between(&line, &console.address, "\n")?;
         let response = console.get(login, "").await?;
-        console.cookie = between(&response, "set-cookie: ", ";")?.to_owned();
+        console.cookie = text_between(&response, "set-cookie: ", ";")?.to_owned();
         Ok(console)
     }
 
@@ -101,8 +102,8 @@ impl Console {
         Ok(response)
     }
 
-    /// Polls as the page's script does, until it fails. It starts at a random point of the period,
-    /// so that turns shorter than the period get their share of requests.
+    /// Polls a page as its refresh script does, until a request fails. Starts at a random point of
+    /// the period, so that measurements shorter than the period still see their share of requests.
     async fn poll(&self, path: &str, period: Duration) -> Result<()> {
         sleep(period.mul_f64(rand::random())).await;
         loop {
@@ -116,7 +117,7 @@ impl Console {
     }
 }
 
-fn between<'a>(text: &'a str, before: &str, after: &str) -> Result<&'a str> {
+fn text_between<'a>(text: &'a str, before: &str, after: &str) -> Result<&'a str> {
     let found = text.split_once(before);
     let found = found.and_then(|(_, rest)| rest.split_once(after));
     Ok(found.with_context(|| format!("no {before:?} in {text}"))?.0)
@@ -132,7 +133,7 @@ fn loaded_without_errors(page: &str) -> bool {
 async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
     let (began, first) = (Instant::now(), hop.count() as u64);
     let load = Load {
-        first,
+        first_id: first,
         connections: 32,
         ..Load::new(count, &[DOMAIN])
     };
@@ -147,7 +148,7 @@ async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
 }
 
 /// Runs the benchmark and prints the results.
-pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
+pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     let hop = Sink::start().await?;
     let spec = Spec {
         queues: 1,
@@ -156,12 +157,16 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         shards: SHARDS,
         ..Spec::full(&[(DOMAIN, hop.port)])
     };
-    let mut cluster = Cluster::prepare(spec.with("queue-1", &["--disk-bytes", DISK_BYTES]))?;
+    let mut cluster = Cluster::prepare(spec.with_args("queue-1", &["--disk-bytes", DISK_BYTES]))?;
     cluster.spawn("queue-1")?;
-    cluster.ready("queue-1").await?;
+    cluster.wait_until_ready("queue-1").await?;
     cluster.terminate("queue-1", TIMEOUT).await?;
     let began = Instant::now();
-    let old = fill::history(&cluster.data("queue-1").join("history"), options, go_on)?;
+    let old = fill::history(
+        &cluster.data_dir("queue-1").join("history"),
+        options,
+        keep_running,
+    )?;
     println!("{options:?}\nfilled the history in {:.0?}", began.elapsed());
 
     let mut pids = Vec::new();
@@ -170,21 +175,22 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         pids.push(cluster.process(&name)?.pid());
     }
     for name in cluster.names("") {
-        cluster.ready(&name).await?;
+        cluster.wait_until_ready(&name).await?;
     }
     // After the restart the cluster no longer counts as new, so it would wait an hour to upgrade.
     let upgraded = cluster.command(&["upgrade", "finish"])?.output().await?;
     ensure!(upgraded.status.success(), "{upgraded:?}");
     let (appender, began) = (cluster.appender()?, Instant::now());
-    // Appending held items needs the same version of the state machine as records do.
+    // Wait for the format upgrade. Appending held items needs the same state machine version as
+    // key-value records, whose availability can be checked.
     while !appender.records().available() {
         ensure!(began.elapsed() < TIMEOUT, "the queue keeps an old format");
         sleep(Duration::from_millis(20)).await;
     }
-    let queued = fill::queue(&appender, options, go_on).await?;
+    let queued = fill::queue(&appender, options, keep_running).await?;
     println!("filled the queue in {:.0?}", began.elapsed());
-    let seconds = send(&cluster, &hop, WARM_UP).await?;
-    let count = ((WARM_UP as f64 * TURN.as_secs_f64() / seconds) as u64).max(1);
+    let seconds = send(&cluster, &hop, WARM_UP_MESSAGES).await?;
+    let count = ((WARM_UP_MESSAGES as f64 * TURN_DURATION.as_secs_f64() / seconds) as u64).max(1);
 
     let mut consoles = Vec::new();
     for _ in 0..CONSOLES {
@@ -229,24 +235,24 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let mut open = Vec::new();
     for (console, path) in consoles.iter().zip(live.into_iter().cycle()) {
         let page = console.get(path, "").await?;
-        let seconds: u64 = between(&page, "data-refresh=\"", "\"")?.parse()?;
+        let seconds: u64 = text_between(&page, "data-refresh=\"", "\"")?.parse()?;
         open.push((console, path, Duration::from_secs(seconds)));
     }
     let (mut ratios, mut used) = (Vec::new(), [Duration::ZERO; 2]);
     for round in 0..options.rounds {
         let mut rates = [0.0; 2];
         for turn in [round % 2, 1 - round % 2] {
-            ensure!(go_on.is_set(), "interrupted");
+            ensure!(keep_running.is_set(), "interrupted");
             let mut polls = Vec::new();
             for &(console, path, period) in &open {
                 polls.push(console.poll(path, period));
             }
-            let before = cpu(&pids);
+            let before = process_tree_cpu_time(&pids);
             let seconds = tokio::select! {
                 seconds = send(&cluster, &hop, count) => seconds?,
                 ended = try_join_all(polls), if turn == 1 => bail!("polling ended: {ended:?}"),
             };
-            used[turn] += cpu(&pids).saturating_sub(before);
+            used[turn] += process_tree_cpu_time(&pids).saturating_sub(before);
             rates[turn] = count as f64 / seconds;
         }
         let [without, with] = rates;

@@ -22,7 +22,7 @@ use serde_json::json;
 use crate::{KeepRunning, bare};
 
 /// Interval between probes of a shard, which is the measurement's resolution.
-const PROBE_EVERY: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// A shard without a leader for this long fails the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a node's return and the next kill, for replicas to catch up and clients to
@@ -52,7 +52,7 @@ pub struct Options {
 type AppendTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 /// Runs the benchmark and prints the results.
-pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
+pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
         edges: 0,
@@ -74,7 +74,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     tasks.spawn(load(client.clone(), options.clone(), stop.clone()));
     let mut times = Vec::new();
     for kill in 1..=options.kills {
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         tokio::time::sleep(SETTLE_TIME).await;
         let victim = cluster.busiest_leader(&client).await?;
         let led = cluster.shards_led_by(&client, &victim);
@@ -82,10 +82,10 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         cluster.kill(&victim)?;
         let mut worst = Duration::ZERO;
         for shard in led {
-            let of = accepted
+            let append_times = accepted
                 .get(shard as usize)
                 .context("a shard has a prober")?;
-            let took = first_after(of, at)
+            let took = time_to_first_append(append_times, at)
                 .await
                 .with_context(|| format!("shard {shard} after kill {kill} of {victim}"))?;
             worst = worst.max(took);
@@ -93,7 +93,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         }
         eprintln!("kill {kill}: {victim}, all its shards after {worst:.2?}");
         cluster.spawn(&victim)?;
-        cluster.ready(&victim).await?;
+        cluster.wait_until_ready(&victim).await?;
     }
     stop.store(true, Ordering::Relaxed);
     while tasks.join_next().await.is_some() {}
@@ -109,7 +109,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
 }
 
 /// Returns the time from `at` until the shard accepted an append that started after `at`.
-async fn first_after(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
+async fn time_to_first_append(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
     loop {
         {
             let mut all = accepted.lock();
@@ -119,7 +119,7 @@ async fn first_after(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
             all.clear();
         }
         ensure!(at.elapsed() < TIMEOUT, "it takes nothing for {TIMEOUT:?}");
-        tokio::time::sleep(PROBE_EVERY).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -148,7 +148,7 @@ async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc
                 all.drain(..5_000);
             }
         }
-        tokio::time::sleep(PROBE_EVERY).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -157,14 +157,14 @@ async fn load(client: QueueClient, options: Options, stop: Arc<AtomicBool>) {
     body.extend(bare::random_bytes(options.octets));
     let body = Bytes::from(body);
     let mut tick = tokio::time::interval(Duration::from_secs(1) / options.load.max(1));
-    let mut under_way = tokio::task::JoinSet::new();
+    let mut in_flight = tokio::task::JoinSet::new();
     while !stop.load(Ordering::Relaxed) {
         tick.tick().await;
-        while under_way.try_join_next().is_some() {}
+        while in_flight.try_join_next().is_some() {}
         // Limit the appends in flight, like a client with a bounded number of connections.
-        if under_way.len() < 256 {
+        if in_flight.len() < 256 {
             let (client, body) = (client.clone(), body.clone());
-            under_way.spawn(async move {
+            in_flight.spawn(async move {
                 queue::append(&client, &format!("load@{DOMAIN}"), &body).await
             });
         }

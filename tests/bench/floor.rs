@@ -9,21 +9,21 @@ use harness::netns::Namespace;
 use harness::program::start;
 use serde_json::Value;
 
-use crate::load::{SINK_PORT, SYSTEM};
+use crate::load::{SINK_PORT, SYSTEM_ADDRESS};
 use crate::systems::QUEUE_PORT;
 
 /// Starts the baseline as one process, comparable to `postroad up`.
-pub fn alone(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
+pub fn start_single_process(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
     let sink = address(SINK_PORT);
-    start_all(dir, namespace, &[&["alone", SYSTEM, &sink, "copy"]])
+    start_all(dir, namespace, &[&["alone", SYSTEM_ADDRESS, &sink, "copy"]])
 }
 
 /// Starts the baseline as five processes, comparable to three queue nodes, an edge and a delivery
 /// node.
-pub fn cluster(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
+pub fn start_cluster(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
     let [leader, first, second, delivery] = [1, 2, 3, 4].map(|n| address(QUEUE_PORT + n));
     let roles: [&[&str]; 5] = [
-        &["edge", SYSTEM, &leader],
+        &["edge", SYSTEM_ADDRESS, &leader],
         &["leader", &leader, "copy-1", &first, &second, &delivery],
         &["follower", &first, "copy-2"],
         &["follower", &second, "copy-3"],

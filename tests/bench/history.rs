@@ -16,15 +16,15 @@ use harness::child::{self, Process};
 use harness::program::{DISK_BYTES, start};
 use serde_json::{Value, json};
 
-use self::week::{COLUMNS, Week};
+use self::week::{COLUMNS, ExpectedTotals};
 use crate::{KeepRunning, machine};
 
-/// The number of report rows that are compared.
-const TOP: usize = 1_000;
+/// The number of rows of `postroad report` that are checked against the expected counts.
+const TOP_ROWS: usize = 1_000;
 /// The design budget for one event on disk, in bytes.
-const PLANNED_BYTES: u64 = 80;
-/// A start that takes longer is considered hung.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const EVENT_BYTES_BUDGET: u64 = 80;
+/// Timeout for `postroad up` to start.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much history, and where.
 #[derive(Clone, Debug, Args)]
@@ -52,7 +52,7 @@ struct Relay {
 impl Relay {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        // The caller's environment may name another cluster.
+        // Clear the environment, because the caller's variables may point to another cluster.
         command
             .env_clear()
             .env("POSTROAD_DATA", &self.data)
@@ -73,7 +73,7 @@ impl Relay {
                 return Ok(process);
             }
             ensure!(
-                running && begun.elapsed() < START_LIMIT,
+                running && begun.elapsed() < START_TIMEOUT,
                 "postroad up did not start:\n{log}"
             );
             std::thread::sleep(Duration::from_millis(20));
@@ -96,7 +96,7 @@ impl Relay {
     }
 
     /// Runs a command and returns its output. Updates `slowest` with its duration in seconds.
-    fn time(&self, arguments: &[&str], slowest: &mut f64) -> Result<String> {
+    fn run_timed(&self, arguments: &[&str], slowest: &mut f64) -> Result<String> {
         let begun = Instant::now();
         let output = child::run(&mut self.command(arguments))?;
         *slowest = slowest.max(begun.elapsed().as_secs_f64());
@@ -105,8 +105,8 @@ impl Relay {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
-    let machine = machine::facts(&options.dir)?;
+pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+    let machine = machine::report_machine(&options.dir)?;
     let dir = tempfile::tempdir_in(&options.dir)?;
     let program = match &options.postroad {
         Some(path) => std::path::absolute(path)?,
@@ -122,7 +122,7 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     fs::remove_dir_all(&directory)?;
     println!("writing {} messages", options.messages);
     let store = Store::open(&directory)?;
-    let week = week::write(&store, options.shards, options.messages, go_on)?;
+    let week = week::write(&store, options.shards, options.messages, keep_running)?;
     let written = store.statistics();
     drop(store);
     let expected: u64 = week.domains.values().flatten().sum();
@@ -132,14 +132,14 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     );
     let bytes_per_event = written.disk_bytes as f64 / written.events as f64;
     println!(
-        "{expected} events take {bytes_per_event:.1} octets each; the plan is {PLANNED_BYTES}"
+        "{expected} events take {bytes_per_event:.1} octets each; the plan is {EVENT_BYTES_BUDGET}"
     );
 
     let begun = Instant::now();
     let process = relay.up(dir.path())?;
     let start_seconds = begun.elapsed().as_secs_f64();
     let rss_idle = memory(&process, "VmRSS:")?;
-    let (mut traces, mut report, top) = ([0.0; 3], 0.0, TOP.to_string());
+    let (mut traces, mut report, top) = ([0.0; 3], 0.0, TOP_ROWS.to_string());
     for mail in &week.samples {
         let id = mail.id.to_string();
         let ways: [&[&str]; 3] = [
@@ -148,7 +148,7 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
             &["trace", "--to", &mail.recipient, "--since", "7d"],
         ];
         for (arguments, slowest) in ways.into_iter().zip(&mut traces) {
-            let output = relay.time(arguments, slowest)?;
+            let output = relay.run_timed(arguments, slowest)?;
             let end = if mail.bounced { "bounced" } else { "delivered" };
             let complete = [id.as_str(), "accepted", end]
                 .iter()
@@ -161,15 +161,15 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         let arguments = [
             "report", "--by", "domain", "--since", "7d", "--top", &top, "-o", "json",
         ];
-        compare(
-            &serde_json::from_str(&relay.time(&arguments, &mut report)?)?,
+        check_report(
+            &serde_json::from_str(&relay.run_timed(&arguments, &mut report)?)?,
             &week,
         )?;
     }
     let all = json!({
         "bench": "history", "machine": machine, "messages": options.messages, "shards": options.shards,
-        "events": written.events, "octets_per_event": bytes_per_event, "octets_planned": PLANNED_BYTES,
-        "domains": week.domains.len(), "equal_rows": TOP.min(week.domains.len()), "start_seconds": start_seconds,
+        "events": written.events, "octets_per_event": bytes_per_event, "octets_planned": EVENT_BYTES_BUDGET,
+        "domains": week.domains.len(), "equal_rows": TOP_ROWS.min(week.domains.len()), "start_seconds": start_seconds,
         "slowest_seconds": {"trace_id": traces[0], "trace_message_id": traces[1], "trace_to": traces[2], "report": report},
         "rss_idle": rss_idle, "rss_after": memory(&process, "VmRSS:")?, "rss_peak": memory(&process, "VmHWM:")?,
     });
@@ -178,14 +178,14 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
 }
 
 /// Checks that each row has its domain's counts, and that the rows are the largest ones, in order.
-fn compare(report: &Value, week: &Week) -> Result<()> {
+fn check_report(report: &Value, week: &ExpectedTotals) -> Result<()> {
     let rows = report["rows"]
         .as_array()
         .context("the report has no rows")?;
     let mut sizes: Vec<u64> = week.domains.values().map(|counts| counts[0]).collect();
     sizes.sort_unstable();
     ensure!(
-        rows.len() == TOP.min(sizes.len()),
+        rows.len() == TOP_ROWS.min(sizes.len()),
         "the report has {} rows",
         rows.len()
     );

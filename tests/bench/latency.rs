@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use harness::netns::Namespace;
 
-use crate::load::{Bench, SYSTEM, Sink};
+use crate::load::{LoadDriver, SYSTEM_ADDRESS, Sink};
 use crate::report::Table;
 use crate::systems::{Kind, System};
 use crate::{Common, KeepRunning, machine};
@@ -20,7 +20,7 @@ use crate::{Common, KeepRunning, machine};
 const MESSAGES: usize = 1_000;
 const MESSAGE_BYTES: usize = 10 << 10;
 /// Timeout for a system to start accepting mail or to reply to a command.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What of it, and how.
 #[derive(Clone, Debug, Args)]
@@ -38,11 +38,11 @@ pub struct Options {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
-    harness::postfix::installed()?;
+pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+    harness::postfix::check_installed()?;
     let common = &options.common;
     let program = common.program()?;
-    machine::facts(&common.dir)?;
+    machine::report_machine(&common.dir)?;
     let table = Table::new(&[
         "system",
         "p50 µs",
@@ -52,21 +52,21 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         "fdatasync p90",
         "fdatasync p99",
     ]);
-    println!("{}", table.head());
+    println!("{}", table.header());
     for &kind in &options.systems {
         let namespace = Namespace::new()?;
         let sink = Sink::start(&namespace)?;
         let system = System::start(kind, &program, None, &common.dir, &namespace)?;
-        let bench = Bench {
+        let bench = LoadDriver {
             namespace: &namespace,
             sink: &sink,
             pids: system.pids(),
-            go_on,
+            keep_running,
         };
-        bench.wait_until_relaying(LIMIT)?;
+        bench.wait_until_relaying(TIMEOUT)?;
         let (mut replies, mut syncs) = (Vec::new(), Vec::new());
         for _ in 0..common.runs() {
-            ensure!(go_on.is_set(), "interrupted");
+            ensure!(keep_running.is_set(), "interrupted");
             replies.extend(namespace.enter(time_replies)??);
             syncs.extend(time_syncs(&common.dir)?);
         }
@@ -83,11 +83,12 @@ fn percentiles(mut times: Vec<Duration>) -> [String; 3] {
     [50, 90, 99].map(|percent| times[times.len() * percent / 100].as_micros().to_string())
 }
 
-/// Content and final dot go in one write, so the time includes reading the content.
+/// Sends messages in one SMTP session and returns each one's time to the 250. Content and final dot
+/// go in one write, so the time includes the server reading the content.
 fn time_replies() -> Result<Vec<Duration>> {
-    let stream = TcpStream::connect(SYSTEM)?;
+    let stream = TcpStream::connect(SYSTEM_ADDRESS)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut replies = BufReader::new(&stream);
     let mut ask = |text: &str, code: &str| -> Result<Duration> {
         let (begun, mut reply) = (Instant::now(), String::new());

@@ -14,11 +14,11 @@ use harness::netns::Namespace;
 use crate::KeepRunning;
 
 /// The address on which every system under test listens, in its own network namespace.
-pub const SYSTEM: &str = "127.0.0.1:2525";
-/// Where the sink listens.
+pub const SYSTEM_ADDRESS: &str = "127.0.0.1:2525";
+/// The port on which smtp-sink, the next hop of every system under test, listens.
 pub const SINK_PORT: u16 = 2526;
-/// Extra time after the last delivery, so that cleanup work (settling, removal from the queue) is
-/// counted.
+/// Extra time after the last delivery, so that cleanup work (recording results, removal from the
+/// queue) is counted.
 const CLEANUP_TIME: Duration = Duration::from_millis(500);
 /// Poll interval for the sink's counter.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -36,7 +36,7 @@ pub struct LoadShape {
 
 /// The results of one run.
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
+pub struct RunResult {
     /// The number of messages sent.
     pub messages: u64,
     /// Seconds from the first connection until the last message reached the sink.
@@ -110,18 +110,18 @@ impl Drop for Sink {
 }
 
 /// Sends load to one system under test.
-pub struct Bench<'a> {
-    /// The system's namespace.
+pub struct LoadDriver<'a> {
+    /// The network namespace of the system under test.
     pub namespace: &'a Namespace,
-    /// The system's next hop.
+    /// The smtp-sink process that the system under test delivers to.
     pub sink: &'a Sink,
-    /// Processes of the system.
+    /// The process ids of the system under test.
     pub pids: Vec<u32>,
-    /// See [`KeepRunning`].
-    pub go_on: &'a KeepRunning,
+    /// Turns false when the benchmark is interrupted. See [`KeepRunning`].
+    pub keep_running: &'a KeepRunning,
 }
 
-impl Bench<'_> {
+impl LoadDriver<'_> {
     /// Waits until one message is relayed. A system that has just started may reject some.
     pub fn wait_until_relaying(&self, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
@@ -132,11 +132,14 @@ impl Bench<'_> {
         };
         loop {
             let before = self.sink.count();
-            if self.source(one, 1, Duration::from_secs(10)).is_ok() {
+            if self
+                .run_smtp_source(one, 1, Duration::from_secs(10))
+                .is_ok()
+            {
                 let left = until.saturating_duration_since(Instant::now());
                 return self.wait_for_count(before + 1, left.max(Duration::from_secs(5)));
             }
-            ensure!(self.go_on.is_set(), "interrupted");
+            ensure!(self.keep_running.is_set(), "interrupted");
             ensure!(
                 Instant::now() < until,
                 "the system takes no mail after {} s",
@@ -147,10 +150,13 @@ impl Bench<'_> {
     }
 
     /// Sends `messages` messages and waits until the sink has them.
-    pub fn send(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Run> {
+    pub fn send(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<RunResult> {
         let before = self.sink.count();
         let tools = [self.sink.process.pid()];
-        let (cpu, sink_cpu) = (child::cpu(&self.pids), child::cpu(&tools));
+        let (cpu, sink_cpu) = (
+            child::process_tree_cpu_time(&self.pids),
+            child::process_tree_cpu_time(&tools),
+        );
         let begun = Instant::now();
         // Watch arrivals while sending, because some systems finish before smtp-source does.
         let (source, ended) = std::thread::scope(|scope| {
@@ -158,7 +164,7 @@ impl Bench<'_> {
                 let wait_for_count = self.wait_for_count(before + messages, limit);
                 (wait_for_count, begun.elapsed())
             });
-            let source = self.source(shape, messages, limit);
+            let source = self.run_smtp_source(shape, messages, limit);
             let accepted = begun.elapsed();
             (source.map(|cpu| (cpu, accepted)), waiter.join())
         });
@@ -168,19 +174,26 @@ impl Bench<'_> {
         };
         wait_for_count?;
         std::thread::sleep(CLEANUP_TIME);
-        let tools_cpu = source_cpu + child::cpu(&tools).saturating_sub(sink_cpu);
-        Ok(Run {
+        let tools_cpu = source_cpu + child::process_tree_cpu_time(&tools).saturating_sub(sink_cpu);
+        Ok(RunResult {
             messages,
             seconds: elapsed.as_secs_f64(),
             accepted_seconds: accepted.as_secs_f64(),
-            cpu: child::cpu(&self.pids).saturating_sub(cpu).as_secs_f64(),
+            cpu: child::process_tree_cpu_time(&self.pids)
+                .saturating_sub(cpu)
+                .as_secs_f64(),
             tools_cpu: tools_cpu.as_secs_f64(),
             duplicates: self.sink.count() - before - messages,
         })
     }
 
     /// Runs smtp-source to completion and returns its CPU time.
-    fn source(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Duration> {
+    fn run_smtp_source(
+        &self,
+        shape: LoadShape,
+        messages: u64,
+        limit: Duration,
+    ) -> Result<Duration> {
         let before = child::reaped_cpu();
         let mut command = self.namespace.command("smtp-source");
         command
@@ -190,12 +203,12 @@ impl Bench<'_> {
             .args(["-s", &shape.sessions.to_string()])
             .args(["-m", &messages.to_string()])
             .args(shape.reuse_connections.then_some("-d"))
-            .arg(SYSTEM)
+            .arg(SYSTEM_ADDRESS)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut source = Process::start("smtp-source", &mut command)?;
-        let status = source.wait(limit, || self.go_on.is_set())?;
+        let status = source.wait(limit, || self.keep_running.is_set())?;
         if !status.success() {
             let mut stderr = String::new();
             if let Some(mut output) = source.child().stderr.take() {
@@ -209,7 +222,7 @@ impl Bench<'_> {
     fn wait_for_count(&self, wanted: u64, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         while self.sink.count() < wanted {
-            ensure!(self.go_on.is_set(), "interrupted");
+            ensure!(self.keep_running.is_set(), "interrupted");
             if Instant::now() > until {
                 bail!(
                     "{} message(s) did not arrive within {} s",

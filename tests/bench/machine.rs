@@ -16,7 +16,7 @@ const WRITE_BYTES: usize = 4096;
 const FILE: u64 = 16 << 20;
 
 /// Prints the machine's properties and returns them for the JSON output.
-pub fn facts(dir: &Path) -> Result<Value> {
+pub fn report_machine(dir: &Path) -> Result<Value> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
     let model = cpuinfo
@@ -36,7 +36,10 @@ pub fn facts(dir: &Path) -> Result<Value> {
         })
         .unwrap_or_default()
         / f64::from(1 << 20);
-    let (appended, rewritten) = (flushes(dir, false)?, flushes(dir, true)?);
+    let (appended, rewritten) = (
+        flushes_per_second(dir, false)?,
+        flushes_per_second(dir, true)?,
+    );
     println!(
         "{cores} cores of {model}, {memory:.0} GiB, Linux {kernel}, load before: {load}\n\
          {}: 4 KiB write and fdatasync, appended {appended:.0}/s, into a file that is there {rewritten:.0}/s",
@@ -49,7 +52,7 @@ pub fn facts(dir: &Path) -> Result<Value> {
 }
 
 /// Measures single-threaded flushes per second, either appending or overwriting an existing file.
-fn flushes(dir: &Path, preallocated: bool) -> Result<f64> {
+fn flushes_per_second(dir: &Path, preallocated: bool) -> Result<f64> {
     let file = tempfile::tempfile_in(dir)?;
     if preallocated {
         file.write_all_at(&vec![0; FILE as usize], 0)?;

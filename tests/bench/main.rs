@@ -43,7 +43,8 @@ mod smtp;
 mod spread;
 mod systems;
 
-// Use the same allocator as the program, so that it does not skew the baseline.
+// Use the same allocator as `postroad`, so that the allocator does not skew the in-process
+// baseline.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -146,8 +147,8 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let go_on = KeepRunning(Arc::new(AtomicBool::new(true)));
-    let stop = go_on.clone();
+    let keep_running = KeepRunning(Arc::new(AtomicBool::new(true)));
+    let stop = keep_running.clone();
     runtime.spawn(async move {
         if interrupted().await.is_ok() {
             eprintln!("bench: interrupted; what was started is taken away");
@@ -155,16 +156,16 @@ fn run(cli: Cli) -> Result<()> {
         }
     });
     match cli.what {
-        Benchmark::Smtp(options) => smtp::run(&options, &go_on),
-        Benchmark::Compare(options) => compare::run(&options, &go_on),
-        Benchmark::Latency(options) => latency::run(&options, &go_on),
-        Benchmark::Idle(common) => idle::run(&common, &go_on),
-        Benchmark::Append(options) => append::run(&options, &go_on, &runtime),
-        Benchmark::Failover(options) => runtime.block_on(failover::run(&options, &go_on)),
-        Benchmark::History(options) => history::run(&options, &go_on),
-        Benchmark::Console(options) => runtime.block_on(console::run(&options, &go_on)),
-        Benchmark::Parked(options) => runtime.block_on(parked::run(&options, &go_on)),
-        Benchmark::Spread(options) => spread::run(&options, &go_on, &runtime),
+        Benchmark::Smtp(options) => smtp::run(&options, &keep_running),
+        Benchmark::Compare(options) => compare::run(&options, &keep_running),
+        Benchmark::Latency(options) => latency::run(&options, &keep_running),
+        Benchmark::Idle(common) => idle::run(&common, &keep_running),
+        Benchmark::Append(options) => append::run(&options, &keep_running, &runtime),
+        Benchmark::Failover(options) => runtime.block_on(failover::run(&options, &keep_running)),
+        Benchmark::History(options) => history::run(&options, &keep_running),
+        Benchmark::Console(options) => runtime.block_on(console::run(&options, &keep_running)),
+        Benchmark::Parked(options) => runtime.block_on(parked::run(&options, &keep_running)),
+        Benchmark::Spread(options) => spread::run(&options, &keep_running, &runtime),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{KeepRunning, bare};
 /// The number of concurrent appends.
 const IN_FLIGHT: usize = 128;
 /// How long a rate is measured.
-const MEASURED: Duration = Duration::from_secs(5);
+const MEASURE_TIME: Duration = Duration::from_secs(5);
 /// Timeout for the restart.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of recipient domains.
@@ -41,7 +41,7 @@ pub struct Options {
 }
 
 /// Runs the benchmark and prints the results.
-pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
+pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
         queues: options.replicas,
@@ -58,17 +58,17 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     ));
     let body = Bytes::from(body);
     let done = Arc::new(AtomicU64::new(0));
-    let mut appending = appenders(&client, &body, &done);
-    let empty = rate(&done, go_on).await?;
+    let mut appending = spawn_appenders(&client, &body, &done);
+    let empty = measure_rate(&done, keep_running).await?;
     let rss_empty = rss(&mut cluster)?;
     while done.load(Ordering::Relaxed) < options.messages {
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         if let Some(ended) = appending.try_join_next() {
             bail!("an append ended with {ended:?}");
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let full = rate(&done, go_on).await?;
+    let full = measure_rate(&done, keep_running).await?;
     appending.shutdown().await;
     // Let pending writes flush and compaction settle.
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -101,7 +101,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     Ok(())
 }
 
-fn appenders(
+fn spawn_appenders(
     client: &QueueClient,
     body: &Bytes,
     done: &Arc<AtomicU64>,
@@ -128,12 +128,12 @@ fn appenders(
     tasks
 }
 
-/// Returns messages per second over [`MEASURED`].
-async fn rate(done: &AtomicU64, go_on: &KeepRunning) -> Result<f64> {
+/// Returns messages per second over [`MEASURE_TIME`].
+async fn measure_rate(done: &AtomicU64, keep_running: &KeepRunning) -> Result<f64> {
     tokio::time::sleep(Duration::from_secs(1)).await;
-    ensure!(go_on.is_set(), "interrupted");
+    ensure!(keep_running.is_set(), "interrupted");
     let (before, begun) = (done.load(Ordering::Relaxed), Instant::now());
-    tokio::time::sleep(MEASURED).await;
+    tokio::time::sleep(MEASURE_TIME).await;
     let count = done.load(Ordering::Relaxed) - before;
     Ok(count as f64 / begun.elapsed().as_secs_f64())
 }

@@ -30,7 +30,7 @@ impl Table {
     }
 
     /// Formats the header and separator lines.
-    pub fn head(&self) -> String {
+    pub fn header(&self) -> String {
         let names: Vec<String> = self.columns.iter().map(|name| (*name).to_owned()).collect();
         let rule: Vec<String> = self.widths().map(|width| "-".repeat(width + 2)).collect();
         format!("{}\n|{}|", self.row(&names), rule.join("|"))

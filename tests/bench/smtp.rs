@@ -8,15 +8,15 @@ use clap::Args;
 use harness::netns::Namespace;
 use serde_json::{Value, json};
 
-use crate::load::{Bench, LoadShape, Run, Sink};
+use crate::load::{LoadDriver, LoadShape, RunResult, Sink};
 use crate::report::{Table, median};
 use crate::systems::{Kind, System};
 use crate::{Common, KeepRunning, machine};
 
 /// Timeout for a started system to accept mail.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Base number of warm-up messages, which fill caches and give an estimate of the rate.
-const WARM_UP: u64 = 300;
+const WARM_UP_MESSAGES: u64 = 300;
 /// Maximum messages per run. More would only take longer.
 const MESSAGES_MAX: u64 = 200_000;
 
@@ -75,22 +75,22 @@ impl Options {
 }
 
 /// The median results of one system under one load shape.
-struct Cell {
+struct MedianResults {
     rate: f64,
     accepted_rate: f64,
     cpu_ms: f64,
     tools_ms: f64,
     messages: u64,
-    extra: u64,
+    duplicates: u64,
     rates: Vec<f64>,
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
-    harness::postfix::installed()?;
+pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+    harness::postfix::check_installed()?;
     let common = &options.common;
     let program = common.program()?;
-    let facts = machine::facts(&common.dir)?;
+    let facts = machine::report_machine(&common.dir)?;
     let table = Table::new(&[
         "octets",
         "sessions",
@@ -104,12 +104,12 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
         "msgs",
         "twice",
     ]);
-    println!("{}", table.head());
+    println!("{}", table.header());
     let (mut cells, mut failed) = (Vec::new(), 0);
     for shape in options.shapes() {
         let mut base = None;
-        let all = run_interleaved(shape, options, &program, go_on);
-        ensure!(go_on.is_set(), "interrupted");
+        let all = run_interleaved(shape, options, &program, keep_running);
+        ensure!(keep_running.is_set(), "interrupted");
         for (&kind, cell) in options.systems.iter().zip(all) {
             let cell = match cell {
                 Ok(cell) => cell,
@@ -133,7 +133,12 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     Ok(())
 }
 
-fn table_row(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> Vec<String> {
+fn table_row(
+    kind: Kind,
+    shape: LoadShape,
+    cell: &MedianResults,
+    ratio: Option<f64>,
+) -> Vec<String> {
     vec![
         shape.body_bytes.to_string(),
         shape.sessions.to_string(),
@@ -145,15 +150,15 @@ fn table_row(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> V
         format!("{:.3}", cell.tools_ms),
         ratio.map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
         cell.messages.to_string(),
-        cell.extra.to_string(),
+        cell.duplicates.to_string(),
     ]
 }
 
-fn to_json(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> Value {
+fn to_json(kind: Kind, shape: LoadShape, cell: &MedianResults, ratio: Option<f64>) -> Value {
     json!({
         "system": kind.name(), "octets": shape.body_bytes, "sessions": shape.sessions, "kept": shape.reuse_connections,
         "per_second": cell.rate, "accepted_per_second": cell.accepted_rate, "cpu_ms": cell.cpu_ms,
-        "tools_ms": cell.tools_ms, "times_postfix": ratio, "messages": cell.messages, "twice": cell.extra,
+        "tools_ms": cell.tools_ms, "times_postfix": ratio, "messages": cell.messages, "twice": cell.duplicates,
         "each": cell.rates,
     })
 }
@@ -164,12 +169,12 @@ fn run_interleaved(
     shape: LoadShape,
     options: &Options,
     program: &Path,
-    go_on: &KeepRunning,
-) -> Vec<Result<Cell>> {
-    let start = |kind: &Kind| Candidate::start(*kind, shape, options, program, go_on);
+    keep_running: &KeepRunning,
+) -> Vec<Result<MedianResults>> {
+    let start = |kind: &Kind| Candidate::start(*kind, shape, options, program, keep_running);
     let mut all: Vec<_> = options.systems.iter().map(start).collect();
     for _ in 0..options.common.runs() {
-        let run = |one: Result<Candidate>| one?.run(shape, options, go_on);
+        let run = |one: Result<Candidate>| one?.run(shape, options, keep_running);
         all = all.into_iter().map(run).collect();
     }
     all.into_iter()
@@ -181,11 +186,11 @@ fn run_interleaved(
 struct Candidate {
     system: System,
     sink: Sink,
-    // Declared after its users, so that it is dropped last.
+    // Declared after the processes that use it, so that it is dropped last.
     namespace: Namespace,
     /// The warm-up run, from which the first run's length is estimated.
-    warm_up: Option<Run>,
-    runs: Vec<Run>,
+    warm_up: Option<RunResult>,
+    runs: Vec<RunResult>,
 }
 
 impl Candidate {
@@ -194,7 +199,7 @@ impl Candidate {
         shape: LoadShape,
         options: &Options,
         program: &Path,
-        go_on: &KeepRunning,
+        keep_running: &KeepRunning,
     ) -> Result<Candidate> {
         let namespace = Namespace::new()?;
         let mut candidate = Candidate {
@@ -204,23 +209,23 @@ impl Candidate {
             warm_up: None,
             runs: Vec::new(),
         };
-        let bench = candidate.bench(go_on);
-        bench.wait_until_relaying(START_LIMIT)?;
+        let bench = candidate.bench(keep_running);
+        bench.wait_until_relaying(START_TIMEOUT)?;
         let warm_up = bench.send(
             shape,
-            WARM_UP + u64::from(shape.sessions) * 5,
-            limit(options),
+            WARM_UP_MESSAGES + u64::from(shape.sessions) * 5,
+            run_timeout(options),
         );
         candidate.warm_up = Some(warm_up.context("while it was warmed up")?);
         Ok(candidate)
     }
 
-    fn bench<'a>(&'a self, go_on: &'a KeepRunning) -> Bench<'a> {
-        Bench {
+    fn bench<'a>(&'a self, keep_running: &'a KeepRunning) -> LoadDriver<'a> {
+        LoadDriver {
             namespace: &self.namespace,
             sink: &self.sink,
             pids: self.system.pids(),
-            go_on,
+            keep_running,
         }
     }
 
@@ -228,34 +233,36 @@ impl Candidate {
         mut self,
         shape: LoadShape,
         options: &Options,
-        go_on: &KeepRunning,
+        keep_running: &KeepRunning,
     ) -> Result<Candidate> {
         let before = self.runs.last().or(self.warm_up.as_ref());
         let rate = before.map_or(0.0, |run| run.messages as f64 / run.seconds);
         let fitting = (rate * options.common.duration().as_secs_f64()) as u64;
         let messages = options
             .messages
-            .unwrap_or(fitting.clamp(WARM_UP, MESSAGES_MAX));
-        let run = self.bench(go_on).send(shape, messages, limit(options))?;
+            .unwrap_or(fitting.clamp(WARM_UP_MESSAGES, MESSAGES_MAX));
+        let run = self
+            .bench(keep_running)
+            .send(shape, messages, run_timeout(options))?;
         self.runs.push(run);
         Ok(self)
     }
 }
 
 /// Returns a run's timeout: a multiple of its target duration, plus slack for a slow machine.
-fn limit(options: &Options) -> Duration {
+fn run_timeout(options: &Options) -> Duration {
     options.common.duration() * 4 + Duration::from_secs(60)
 }
 
-fn summarize_runs(runs: &[Run]) -> Cell {
-    let of = |what: fn(&Run) -> f64| median(runs.iter().map(what).collect());
-    Cell {
-        rate: of(|run| run.messages as f64 / run.seconds),
-        accepted_rate: of(|run| run.messages as f64 / run.accepted_seconds),
-        cpu_ms: of(|run| run.cpu * 1e3 / run.messages as f64),
-        tools_ms: of(|run| run.tools_cpu * 1e3 / run.messages as f64),
+fn summarize_runs(runs: &[RunResult]) -> MedianResults {
+    let median_of = |metric: fn(&RunResult) -> f64| median(runs.iter().map(metric).collect());
+    MedianResults {
+        rate: median_of(|run| run.messages as f64 / run.seconds),
+        accepted_rate: median_of(|run| run.messages as f64 / run.accepted_seconds),
+        cpu_ms: median_of(|run| run.cpu * 1e3 / run.messages as f64),
+        tools_ms: median_of(|run| run.tools_cpu * 1e3 / run.messages as f64),
         messages: runs.iter().map(|run| run.messages).sum(),
-        extra: runs.iter().map(|run| run.duplicates).sum(),
+        duplicates: runs.iter().map(|run| run.duplicates).sum(),
         rates: runs
             .iter()
             .map(|run| run.messages as f64 / run.seconds)

@@ -10,17 +10,17 @@ use clap::Args;
 use harness::program::Cluster;
 use serde_json::{Value, json};
 
-use crate::append::drive;
+use crate::append::measure_appends;
 use crate::bare::Rate;
 use crate::report::{Table, median};
 use crate::{Common, KeepRunning, machine};
 
 /// First client port of the queue nodes, followed by their peer ports. It is below Linux's
 /// ephemeral range.
-const PORT: u16 = 27_300;
+const FIRST_PORT: u16 = 27_300;
 /// The cluster sizes that are compared.
 const NODES: [u16; 2] = [3, 6];
-/// The chart's default, which is enough for six nodes to share evenly.
+/// The number of shards. It is the Helm chart's default, and enough for six nodes to share evenly.
 const SHARDS: u32 = 16;
 
 /// With what load.
@@ -42,15 +42,15 @@ pub struct Options {
 /// Runs the benchmark and prints the results.
 pub fn run(
     options: &Options,
-    go_on: &KeepRunning,
+    keep_running: &KeepRunning,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<()> {
     let common = &options.common;
-    let facts = machine::facts(&common.dir)?;
+    let facts = machine::report_machine(&common.dir)?;
     let mut rates: [Vec<Rate>; NODES.len()] = Default::default();
     for _ in 0..common.runs() {
         for (nodes, rates) in NODES.iter().zip(&mut rates) {
-            rates.push(runtime.block_on(measure(options, *nodes, go_on))?);
+            rates.push(runtime.block_on(measure(options, *nodes, keep_running))?);
         }
     }
     println!(
@@ -58,13 +58,14 @@ pub fn run(
         options.octets, options.in_flight, options.disk_mib_per_second
     );
     let table = Table::new(&["nodes", "entries/s", "CPU us/entry", "cores busy", "ratio"]);
-    println!("{}", table.head());
-    let of = |rates: &[Rate], what: fn(&Rate) -> f64| median(rates.iter().map(what).collect());
-    let base = of(&rates[0], |rate| rate.per_second);
+    println!("{}", table.header());
+    let median_of =
+        |rates: &[Rate], metric: fn(&Rate) -> f64| median(rates.iter().map(metric).collect());
+    let base = median_of(&rates[0], |rate| rate.per_second);
     let mut cells: Vec<Value> = Vec::new();
     for (nodes, rates) in NODES.iter().zip(&rates) {
-        let per_second = of(rates, |rate| rate.per_second);
-        let cpu_us = of(rates, |rate| rate.cpu_us);
+        let per_second = median_of(rates, |rate| rate.per_second);
+        let cpu_us = median_of(rates, |rate| rate.cpu_us);
         println!(
             "{}",
             table.row(&[
@@ -89,7 +90,7 @@ pub fn run(
 }
 
 /// Measures one run with `nodes` queue nodes.
-async fn measure(options: &Options, nodes: u16, go_on: &KeepRunning) -> Result<Rate> {
+async fn measure(options: &Options, nodes: u16, keep_running: &KeepRunning) -> Result<Rate> {
     let common = &options.common;
     let program = common.program()?;
     let dir = tempfile::Builder::new()
@@ -101,7 +102,14 @@ async fn measure(options: &Options, nodes: u16, go_on: &KeepRunning) -> Result<R
         command.env("POSTROAD_DISK_BYTES_PER_SECOND", limit.to_string());
         command
     };
-    let cluster = Cluster::queue(dir.path(), nodes, SHARDS, PORT, &command)?;
-    let (rate, _) = drive(&cluster, common, options.octets, options.in_flight, go_on).await?;
+    let cluster = Cluster::queue(dir.path(), nodes, SHARDS, FIRST_PORT, &command)?;
+    let (rate, _) = measure_appends(
+        &cluster,
+        common,
+        options.octets,
+        options.in_flight,
+        keep_running,
+    )
+    .await?;
     Ok(rate)
 }

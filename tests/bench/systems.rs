@@ -10,15 +10,15 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use harness::child::Process;
 use harness::netns::Namespace;
-use harness::postfix::{Postfix, Setup};
-use harness::program::{Cluster, DISK_BYTES, relay_to, start};
+use harness::postfix::{Postfix, PostfixConfig};
+use harness::program::{Cluster, DISK_BYTES, start, write_relay_config};
 
 use crate::floor;
-use crate::load::{SINK_PORT, SYSTEM};
+use crate::load::{SINK_PORT, SYSTEM_ADDRESS};
 
-/// Where the queue nodes of a cluster listen.
+/// The first port on which the queue nodes of a benchmark cluster listen.
 pub const QUEUE_PORT: u16 = 7100;
-/// The same number of shards as `up`, so that the results are comparable.
+/// The same number of shards as `start_up`, so that the results are comparable.
 const SHARDS: u32 = 4;
 
 /// What is measured.
@@ -57,12 +57,12 @@ impl Kind {
 
 /// A running system. Dropping it stops the system and removes its directory.
 pub struct System {
-    running: Running,
-    // Declared after its users, so that it is dropped last.
+    running: SystemProcesses,
+    // Declared after the processes that use it, so that it is dropped last.
     _dir: tempfile::TempDir,
 }
 
-enum Running {
+enum SystemProcesses {
     Postfix(Postfix),
     Up(Process),
     Cluster(Cluster),
@@ -84,7 +84,7 @@ impl System {
         // Postfix's processes run as other users.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let files = || {
-            let files = relay_to(
+            let files = write_relay_config(
                 program,
                 &dir.path().join("files"),
                 "example.com",
@@ -101,21 +101,23 @@ impl System {
         let running = match kind {
             Kind::Postfix | Kind::PostfixPlain => {
                 let setup = match kind {
-                    Kind::Postfix => postfix(plain()),
-                    _ => plain(),
+                    Kind::Postfix => tuned_postfix_setup(default_postfix_setup()),
+                    _ => default_postfix_setup(),
                 };
-                Running::Postfix(Postfix::start(dir.path(), &setup, |name| {
+                SystemProcesses::Postfix(Postfix::start(dir.path(), &setup, |name| {
                     namespace.command(name)
                 })?)
             }
-            Kind::Up1 => Running::Up(up(dir.path(), &files()?, 1, command())?),
-            Kind::Up3 => Running::Up(up(dir.path(), &files()?, 3, command())?),
-            Kind::Cluster3 => Running::Cluster(
+            Kind::Up1 => SystemProcesses::Up(start_up(dir.path(), &files()?, 1, command())?),
+            Kind::Up3 => SystemProcesses::Up(start_up(dir.path(), &files()?, 3, command())?),
+            Kind::Cluster3 => SystemProcesses::Cluster(
                 Cluster::queue(dir.path(), 3, SHARDS, QUEUE_PORT, &command)?
-                    .with_edge_and_delivery(SYSTEM, &files()?, &command)?,
+                    .with_edge_and_delivery(SYSTEM_ADDRESS, &files()?, &command)?,
             ),
-            Kind::Floor1 => Running::Floor(floor::alone(dir.path(), namespace)?),
-            Kind::Floor3 => Running::Floor(floor::cluster(dir.path(), namespace)?),
+            Kind::Floor1 => {
+                SystemProcesses::Floor(floor::start_single_process(dir.path(), namespace)?)
+            }
+            Kind::Floor3 => SystemProcesses::Floor(floor::start_cluster(dir.path(), namespace)?),
         };
         Ok(System { running, _dir: dir })
     }
@@ -123,17 +125,17 @@ impl System {
     /// Returns the ids of the system's processes, or of their ancestors.
     pub fn pids(&self) -> Vec<u32> {
         match &self.running {
-            Running::Postfix(postfix) => vec![postfix.pid()],
-            Running::Up(process) => vec![process.pid()],
-            Running::Cluster(cluster) => cluster.pids(),
-            Running::Floor(processes) => processes.iter().map(Process::pid).collect(),
+            SystemProcesses::Postfix(postfix) => vec![postfix.pid()],
+            SystemProcesses::Up(process) => vec![process.pid()],
+            SystemProcesses::Cluster(cluster) => cluster.pids(),
+            SystemProcesses::Floor(processes) => processes.iter().map(Process::pid).collect(),
         }
     }
 }
 
-fn up(dir: &Path, files: &Path, replicas: u32, mut command: Command) -> Result<Process> {
+fn start_up(dir: &Path, files: &Path, replicas: u32, mut command: Command) -> Result<Process> {
     command
-        .args(["up", "--listen", SYSTEM, "--admin-listen", "off"])
+        .args(["up", "--listen", SYSTEM_ADDRESS, "--admin-listen", "off"])
         .args(["--hostname", "postroad.test"])
         .args(["--replicas", &replicas.to_string()])
         .args(["--disk-bytes", DISK_BYTES])
@@ -145,8 +147,8 @@ fn up(dir: &Path, files: &Path, replicas: u32, mut command: Command) -> Result<P
 }
 
 /// Returns Postfix's default setup, adjusted to allow 100 sessions from one client.
-fn plain() -> Setup {
-    Setup::new(SYSTEM)
+fn default_postfix_setup() -> PostfixConfig {
+    PostfixConfig::new(SYSTEM_ADDRESS)
         .set("relayhost", &format!("[127.0.0.1]:{SINK_PORT}"))
         .set("default_process_limit", "150")
         .set("smtpd_client_connection_count_limit", "0")
@@ -157,7 +159,7 @@ fn plain() -> Setup {
 /// Tunes Postfix for a busy relay: 100 concurrent deliveries, long-lived processes, and no delay
 /// when mail arrives faster than it leaves. Durability is unchanged, with one file and fsync per
 /// message.
-fn postfix(plain: Setup) -> Setup {
+fn tuned_postfix_setup(plain: PostfixConfig) -> PostfixConfig {
     plain
         .set("default_process_limit", "300")
         .set("default_destination_concurrency_limit", "100")

@@ -4,17 +4,18 @@
 use anyhow::{Context, Result};
 use harness::provider::{Provider, Rules};
 
-/// The addresses used in `tests/examples/provider`.
-const SMTP: &str = "127.0.0.1:2587";
-const TOKENS: &str = "127.0.0.1:8443";
+/// The fake provider's SMTP address, as used in `tests/examples/provider`.
+const SMTP_ADDRESS: &str = "127.0.0.1:2587";
+const TOKEN_ENDPOINT_ADDRESS: &str = "127.0.0.1:8443";
 const CERTIFICATE: &str = "provider.crt";
 
 fn main() -> Result<()> {
-    let (provider, messages) = Provider::start(SMTP, TOKENS, Rules::default())?;
+    let (provider, messages) =
+        Provider::start(SMTP_ADDRESS, TOKEN_ENDPOINT_ADDRESS, Rules::default())?;
     std::fs::write(CERTIFICATE, &provider.certificate)
         .with_context(|| format!("cannot write {CERTIFICATE}"))?;
     println!(
-        "The provider takes mail on {SMTP} and gives tokens on {TOKENS}. Its certificate is in {CERTIFICATE}."
+        "The provider takes mail on {SMTP_ADDRESS} and gives tokens on {TOKEN_ENDPOINT_ADDRESS}. Its certificate is in {CERTIFICATE}."
     );
     for message in messages {
         let (from, to) = (&message.from, message.to.join(", "));

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             });
         }
         for (bug, line) in &work {
-            let (name, what) = (bug.name, bug.what);
+            let (name, what) = (bug.name, bug.description);
             let profile = profile_override.map_or(bug.search, Search::Seeds).name();
             match line.wait() {
                 Some((seed, error)) => {

@@ -49,20 +49,20 @@ mod world;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dialogue::Dialogue;
-use report::Report;
-use world::{Spec, World};
+use dialogue::SmtpSession;
+use report::Dsn;
+use world::{Spec, TestEnv};
 
 /// Timeout for undelayed mail to arrive on a busy machine.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a new environment, unless interop tests are skipped.
-fn with_world(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
+fn with_test_env(spec: Spec, test: impl FnOnce(&mut TestEnv) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
     }
-    let outcome = World::start(spec).and_then(|mut world| {
+    let outcome = TestEnv::start(spec).and_then(|mut world| {
         test(&mut world).with_context(|| format!("in this world:\n{}", world.logs()))
     });
     if let Err(error) = outcome {
@@ -86,7 +86,7 @@ fn content(subject: &str) -> Vec<u8> {
 
 #[test]
 fn swaks_message_arrives_unchanged() {
-    with_world(Spec::default(), |world| {
+    with_test_env(Spec::default(), |world| {
         let sent = content("octets");
         world.swaks(
             world.edge(),
@@ -116,16 +116,16 @@ fn swaks_message_arrives_unchanged() {
 #[test]
 fn connections_from_and_to_postfix_are_reused() {
     const MESSAGES: usize = 60;
-    with_world(Spec::default(), |world| {
-        world.smtp_source(world.front(), MESSAGES)?;
+    with_test_env(Spec::default(), |world| {
+        world.smtp_source(world.client_postfix(), MESSAGES)?;
         world.mailbox("alice", MESSAGES, ARRIVAL_TIMEOUT)?;
-        let front = world.front_log();
+        let front = world.client_postfix_log();
         ensure!(
             front.contains("conn_use="),
             "Postfix used no connection to us twice:\n{front}"
         );
         // Postfix logs one `connect from` line for each of the relay's connections.
-        let back = world.back_log();
+        let back = world.next_hop_log();
         let connections = back.matches(": connect from").count();
         ensure!(
             connections < MESSAGES / 2,
@@ -136,9 +136,9 @@ fn connections_from_and_to_postfix_are_reused() {
 }
 
 #[test]
-fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
-    with_world(Spec::default(), |world| {
-        let mut dialogue = Dialogue::open(world.front())?;
+fn eight_bit_body_and_utf8_addresses_are_relayed() {
+    with_test_env(Spec::default(), |world| {
+        let mut dialogue = SmtpSession::open(world.client_postfix())?;
         let offered = dialogue.command("EHLO client.test")?;
         ensure!(
             offered.contains("SMTPUTF8"),
@@ -156,7 +156,7 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
             .into_bytes();
         // Invalid UTF-8, which 8BITMIME allows in a body.
         sent.extend([b'8', 0xe9, 0xff, 0x80, b'\n']);
-        dialogue.content(&sent)?;
+        dialogue.send_content(&sent)?;
         dialogue.expect("QUIT", 221)?;
         let got = world.mailbox("joerg", 1, ARRIVAL_TIMEOUT)?.remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
@@ -176,20 +176,20 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
 
 #[test]
 fn one_rejected_recipient_of_many_is_bounced() {
-    with_world(Spec::default(), |world| {
-        let mut dialogue = Dialogue::open(world.edge())?;
+    with_test_env(Spec::default(), |world| {
+        let mut dialogue = SmtpSession::open(world.edge())?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect("MAIL FROM:<sender@origin.test>", 250)?;
         for n in 0..40 {
             dialogue.expect(&format!("RCPT TO:<user{n}@example.com>"), 250)?;
         }
         dialogue.expect("RCPT TO:<nobody@example.com>", 250)?;
-        dialogue.content(&content("refused"))?;
+        dialogue.send_content(&content("refused"))?;
         dialogue.expect("QUIT", 221)?;
         // Postfix writes one file for each recipient, all of them into one mailbox here.
         world.mailbox("users", 40, ARRIVAL_TIMEOUT)?;
         let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
-        let report = Report::parse(&got)?;
+        let report = Dsn::parse(&got)?;
         ensure!(
             report.return_path == "<>",
             "return path {}",
@@ -223,8 +223,8 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
         next_hop_size_limit: Some(100_000),
         ..Spec::default()
     };
-    with_world(spec, |world| {
-        let mut dialogue = Dialogue::open(world.edge())?;
+    with_test_env(spec, |world| {
+        let mut dialogue = SmtpSession::open(world.edge())?;
         let offered = dialogue.command("EHLO client.test")?;
         ensure!(offered.contains("SIZE 262144"), "{offered}");
         let refusal = dialogue.command("MAIL FROM:<sender@origin.test> SIZE=262145")?;
@@ -234,14 +234,16 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
         let mut large = content("large");
         large.extend(b"0123456789\n".repeat(30_000));
         world.swaks(
-            world.front(),
+            world.client_postfix(),
             "sender@front.test",
             "alice@example.com",
             &large,
         )?;
         let expected = "exceeds size limit";
         ensure!(
-            world::until(ARRIVAL_TIMEOUT, || world.front_log().contains(expected)),
+            world::poll_until(ARRIVAL_TIMEOUT, || world
+                .client_postfix_log()
+                .contains(expected)),
             "Postfix did not find it too large for us"
         );
         // Small enough for the edge, but too large for the next hop.
@@ -254,7 +256,7 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
             &medium,
         )?;
         let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
-        let report = Report::parse(&got)?;
+        let report = Dsn::parse(&got)?;
         report.expect_field("Final-Recipient", "rfc822; alice@example.com")?;
         report.expect_field("Action", "failed")?;
         report.expect_field("Status", "5.3.4")?;
@@ -263,8 +265,8 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
 }
 
 #[test]
-fn a_greylisted_message_waits_and_is_taken_the_next_time() {
-    with_world(Spec::default(), |world| {
+fn greylisted_message_is_deferred_and_delivered_on_retry() {
+    with_test_env(Spec::default(), |world| {
         let sent = content("grey");
         world.swaks(
             world.edge(),
@@ -273,19 +275,22 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
             &sent,
         )?;
         ensure!(
-            world::until(ARRIVAL_TIMEOUT, || world
+            world::poll_until(ARRIVAL_TIMEOUT, || world
                 .queue(&["list", "--state", "waiting", "-o", "json"])
                 .is_ok_and(|list| list.contains("Greylisted"))),
             "it does not wait for its next attempt with Postfix's words: {:?}",
             world.queue(&["list", "-o", "json"])
         );
-        ensure!(world.count("alice") == 0, "it was delivered all the same");
-        world.lift_greylisting()?;
-        // Postfix reads its tables once per process, so wait until the relay closes its idle
-        // connection. The first disconnect was the test's.
         ensure!(
-            world::until(ARRIVAL_TIMEOUT, || world
-                .back_log()
+            world.message_count("alice") == 0,
+            "it was delivered all the same"
+        );
+        world.lift_greylisting()?;
+        // Each Postfix process reads its tables only once, so wait until the relay closes its idle
+        // connection. Expect two disconnects, because the first was the test's own.
+        ensure!(
+            world::poll_until(ARRIVAL_TIMEOUT, || world
+                .next_hop_log()
                 .matches(": disconnect from")
                 .count()
                 >= 2),
@@ -295,7 +300,7 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
         let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         ensure!(
-            world::until(ARRIVAL_TIMEOUT, || world
+            world::poll_until(ARRIVAL_TIMEOUT, || world
                 .queue(&["list"])
                 .is_ok_and(|list| !list.contains("grey@"))),
             "it is still in the queue"

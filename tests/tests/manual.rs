@@ -106,7 +106,8 @@ fn troubleshooting_covers_exactly_the_condition_types() {
             .filter_map(|line| line.strip_prefix("| `")?.split_once("` |"));
         cells.map(|(name, _)| name.to_owned()).collect()
     };
-    // The reference is generated from the operator's table.
+    // Read the condition types from the reference page, which is generated from the operator's
+    // table.
     let reference = read(&root().join("docs/reference/conditions.md"));
     let (types, _) = reference.split_once("\n## Reasons\n").unwrap();
     let types = first_cells(types);
@@ -155,7 +156,7 @@ const FORMATS: [(&str, &str, &str); 6] = [
 ];
 
 #[test]
-fn the_page_of_formats_has_the_versions_of_the_code() {
+fn formats_page_matches_versions_in_code() {
     let page = read(&root().join("docs/formats.md"));
     for (file, before, name) in FORMATS {
         let source = read(&root().join(file));

@@ -1,4 +1,5 @@
-//! Repository rules that the compiler does not check: crate dependencies, file layout and cited RFCs.
+//! Repository rules that the compiler does not check: crate dependencies, file layout and cited
+//! RFCs.
 
 #[path = "tidy/graph.rs"]
 mod graph;

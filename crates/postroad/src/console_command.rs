@@ -15,10 +15,11 @@ use crate::failure::Failure;
 use crate::settings::{self, Listener, WebListen};
 use crate::shutdown::Signals;
 
-/// Port 8025 is taken by `dev`, and by the health listener of `up`.
+/// Default port of the web console. Port 8025 is taken by `postroad dev`, and by the health
+/// listener of `postroad up`.
 const DEFAULT_PORT: u16 = 8026;
 
-/// Runs until a signal comes.
+/// Runs `postroad console` until a shutdown signal arrives.
 pub async fn run(settings: settings::Console) -> Result<(), Failure> {
     if let Some(dir) = settings.files.as_ref().filter(|dir| !dir.is_dir()) {
         return Err(Failure::usage(format!(
@@ -39,7 +40,8 @@ pub async fn run(settings: settings::Console) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Starts the console of `up` if it is wanted, and returns its login link.
+/// Starts the web console for `postroad up` and returns its login link. Returns `None` if the
+/// console is disabled, which is the default when stdout is not a terminal.
 pub async fn start_for_up(
     flags: &WebListen,
     connect: impl FnOnce() -> Result<QueueClient, Failure>,
@@ -49,7 +51,8 @@ pub async fn start_for_up(
     let address = match flags.web_listen {
         Some(Listener(Some(address))) => Some(address),
         None if io::stdout().is_terminal() => None,
-        // By default, a login link stays out of a service's log.
+        // Without a terminal the console is off by default, so that a login link does not end up in
+        // a service's log.
         None | Some(Listener(None)) => return Ok(None),
     };
     let console = Console {
@@ -66,7 +69,7 @@ fn site(label: String) -> Arc<Site> {
     Arc::new(Site { label, links })
 }
 
-/// Serves until the process ends, and returns the login link.
+/// Spawns the console's web server, which runs until the process exits, and returns the login link.
 async fn start(console: Console, address: Option<SocketAddr>) -> Result<String, Failure> {
     let listener = bind(address).await?;
     let login = Login::new(listener.local_addr().map_err(Failure::failed)?);

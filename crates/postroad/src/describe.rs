@@ -43,15 +43,16 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// A fractional counter, which the recorder cannot represent. `telemetry::render` writes it.
+/// The process CPU time metric. It is a fractional counter, which the metrics recorder cannot
+/// represent, so `telemetry::render` writes it.
 pub const CPU_SECONDS: Metric = (
     "process_cpu_seconds_total",
     &[],
     "Processor time that the process has used.",
 );
 
-/// Gauges of any role that are also served under an older name: name, older name. Prometheus
-/// reserves `_count` for histograms.
+/// Gauges that are also exported under a legacy name, as `(name, legacy name)`. The legacy names
+/// end in `_count`, which Prometheus reserves for histograms.
 pub const OLDER_NAMES: &[(&str, &str)] = &[
     (
         "postroad_certificates_flawed",
@@ -86,7 +87,7 @@ pub const OLDER_NAMES: &[(&str, &str)] = &[
 
 /// Registers the metric descriptions with the installed recorder.
 pub fn describe_metrics() {
-    for (name, _, meaning) in GAUGES {
-        metrics::describe_gauge!(*name, *meaning);
+    for (name, _, help) in GAUGES {
+        metrics::describe_gauge!(*name, *help);
     }
 }

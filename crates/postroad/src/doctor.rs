@@ -1,8 +1,8 @@
 //! `postroad doctor`: checks the DNS records of a domain and of the relay's addresses, using the
 //! `doctor` crate.
 
+mod display;
 mod message;
-mod shown;
 pub mod subject;
 
 use ::doctor::{Doctor, Verdict};
@@ -22,7 +22,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     if let Some(path) = &args.message {
         return message::run(path, &args).await;
     }
-    let (subject, declared_servers) = subject::of(&args)?;
+    let (subject, declared_servers) = subject::from_args(&args)?;
     let servers = match args.resolver.is_empty() {
         true => &declared_servers,
         false => &args.resolver,
@@ -36,22 +36,22 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         proxies: net::http::Proxies::from_env(),
         policy_port: net::sts::HTTPS_PORT,
     };
-    let findings = doctor.examine(&subject).await;
+    let findings = doctor.run_checks(&subject).await;
     let verdicts = || findings.iter().map(|finding| finding.verdict);
     let worst = verdicts().max().unwrap_or(Verdict::Pass);
     match args.output {
-        Output::Json => print_json(&shown::json(&subject.domain, worst, &findings)),
-        Output::Table => print!("{}", shown::text(&findings)),
+        Output::Json => print_json(&display::json(&subject.domain, worst, &findings)),
+        Output::Table => print!("{}", display::text(&findings)),
     }
     let count = verdicts().filter(|verdict| *verdict == worst).count();
-    let these = format!("{count} of {} checks of {}", findings.len(), subject.domain);
+    let summary = format!("{count} of {} checks of {}", findings.len(), subject.domain);
     match worst {
         Verdict::Pass | Verdict::Warn => Ok(()),
         Verdict::Fail => Err(Failure::Failed(format!(
-            "{these} failed; follow their remedies"
+            "{summary} failed; follow their remedies"
         ))),
         Verdict::Unknown => Err(Failure::Unreachable(format!(
-            "{these} got no answer; try again, or ask another name server with --resolver"
+            "{summary} got no answer; try again, or ask another name server with --resolver"
         ))),
     }
 }

@@ -1,6 +1,6 @@
 //! The program's exit codes. `docs/reference/commands.md` is generated from this file.
 
-/// A code, its meaning, and what to do.
+/// An exit code, its meaning, and the recommended action.
 type Code = (u8, &'static str, &'static str);
 
 /// Success, or an orderly shutdown on request.

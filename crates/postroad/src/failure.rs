@@ -59,7 +59,7 @@ impl fmt::Display for Failure {
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Failure {
         match &error {
-            CallError::GaveUp { .. } => {
+            CallError::TimedOut { .. } => {
                 Failure::Unreachable(format!("{error}; {CHECK_CONNECTION}"))
             }
             CallError::Forbidden { .. } => Failure::Forbidden(error.to_string()),

@@ -29,11 +29,11 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::private;
 
-pub use dev::{find, open_dev};
+pub use dev::{open_dev, resolve_data_dir};
 pub use running::is_stopped;
 
-/// Number of shards of an `up`. One machine needs no distribution, and a few shards keep its cores
-/// busy.
+/// Number of queue shards that `postroad up` creates. One machine needs no distribution, and a few
+/// shards keep its CPU cores busy.
 const SHARDS: u32 = 4;
 /// Range for randomly chosen ports. It lies below Linux's ephemeral ports (32768 and up), so that
 /// they are still free after a restart.
@@ -52,7 +52,7 @@ pub struct Installation {
     pub nodes: Vec<Node>,
 }
 
-/// A replica in this process.
+/// The ID and loopback ports of a queue replica that `postroad up` runs in its own process.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Node {
     /// Node id.
@@ -132,7 +132,7 @@ pub fn seal_dir(data: &Path) -> PathBuf {
     data.join("seal")
 }
 
-/// Where the `up` in `data` keeps its self-signed certificate.
+/// Returns the directory in `data` where `postroad up` keeps its self-signed certificate.
 pub fn tls_dir(data: &Path) -> PathBuf {
     data.join("tls")
 }
@@ -158,9 +158,9 @@ pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
 /// Opens the data directory and creates anything missing. `replicas` is the requested replica
 /// count, if any.
 pub fn open(data: &Path, replicas: Option<u32>) -> Result<DataDir, Failure> {
-    private::directory(data, &private::UP)?;
+    private::prepare_data_dir(data, &private::UP)?;
     let lock = lock(data)?;
-    dev::refuse_marked(data)?;
+    dev::reject_dev_directory(data)?;
     open_locked(data, replicas, lock)
 }
 
@@ -243,7 +243,7 @@ fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failu
     }
     // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut held = Vec::new();
-    let mut draw = || -> Result<u16, Failure> {
+    let mut pick_port = || -> Result<u16, Failure> {
         let listener = free_port()?;
         let port = port_of(&listener)?;
         held.push(listener);
@@ -251,22 +251,22 @@ fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failu
     };
     let mut nodes = Vec::new();
     for node in 1..=replicas {
-        let (peer_port, client_port) = (draw()?, draw()?);
+        let (peer_port, client_port) = (pick_port()?, pick_port()?);
         nodes.push(Node {
             node,
             peer_port,
             client_port,
         });
     }
-    let made = Installation {
+    let installation = Installation {
         cluster_id: uuid::Uuid::new_v4().to_string(),
         shards: SHARDS,
         nodes,
     };
-    certificates::make(data, &made)?;
-    write(data, &made)?;
-    tracing::info!(data = %data.display(), cluster = made.cluster_id, replicas, "first start: made certificates and data directory");
-    Ok(made)
+    certificates::create_all(data, &installation)?;
+    write(data, &installation)?;
+    tracing::info!(data = %data.display(), cluster = installation.cluster_id, replicas, "first start: made certificates and data directory");
+    Ok(installation)
 }
 
 fn free_port() -> Result<TcpListener, Failure> {
@@ -328,20 +328,20 @@ fn make_sealing_key(dir: &Path) -> Result<(), Failure> {
 }
 
 fn write(data: &Path, installation: &Installation) -> Result<(), Failure> {
-    let (new, place) = (data.join("up.json.new"), data.join("up.json"));
+    let (new, target) = (data.join("up.json.new"), data.join("up.json"));
     let text = serde_json::to_string_pretty(installation).map_err(Failure::failed)?;
     let written = File::create(&new).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
     written
-        .and_then(|()| fs::rename(&new, &place))
+        .and_then(|()| fs::rename(&new, &target))
         .and_then(|()| File::open(data)?.sync_all())
-        .map_err(|e| io_failure("write", &place, e))
+        .map_err(|e| io_failure("write", &target, e))
 }
 
-fn io_failure(what: &str, path: &Path, error: io::Error) -> Failure {
-    Failure::Failed(format!("cannot {what} {}: {error}", path.display()))
+fn io_failure(operation: &str, path: &Path, error: io::Error) -> Failure {
+    Failure::Failed(format!("cannot {operation} {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_drawn_port_stays_reserved_after_its_listener_is_closed() {
+    fn chosen_port_stays_reserved_after_listener_closes() {
         let port = port_of(&free_port().unwrap()).unwrap();
         assert!(!reserve(port));
     }

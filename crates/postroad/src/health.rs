@@ -59,14 +59,14 @@ pub async fn serve(
     let Some(address) = listen.0 else {
         return Ok(None);
     };
-    let cannot = |error| {
+    let listen_error = |error| {
         Failure::Failed(format!(
             "cannot listen on {address} for health and metrics: {error}; give another --admin-listen, or off"
         ))
     };
-    let listener = rpc::listen::bind(address).map_err(cannot)?;
-    let listener = TcpListener::from_std(listener).map_err(cannot)?;
-    let bound = listener.local_addr().map_err(cannot)?;
+    let listener = rpc::listen::bind(address).map_err(listen_error)?;
+    let listener = TcpListener::from_std(listener).map_err(listen_error)?;
+    let bound = listener.local_addr().map_err(listen_error)?;
     net::health::spawn(listener, Arc::new(NodeHealth { probes, metrics }));
     Ok(Some(bound))
 }

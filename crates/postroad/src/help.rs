@@ -7,7 +7,8 @@ use clap::{Args, Command, Id};
 
 use crate::settings::Connection;
 
-/// Headings with their commands. Unknown names are skipped; other commands go under [`OTHER`].
+/// Help headings with their commands. Unknown names are skipped, and unlisted commands go under
+/// [`OTHER`].
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "init", "up", "send", "console"]),
     ("Follow mail", &["status", "log", "trace", "why", "report"]),
@@ -47,8 +48,8 @@ const PLUGIN_EXAMPLES: Examples = &[
     ),
 ];
 
-const NODES: &[&str] = &["up", "edge", "delivery", "queue"];
-/// Flags of the [`NODES`] that `--help` shows and `-h` does not.
+const NODE_COMMANDS: &[&str] = &["up", "edge", "delivery", "queue"];
+/// Flags of the [`NODE_COMMANDS`] that `--help` shows and `-h` does not.
 const RARE_FLAGS: &[&str] = &[
     "advertise",
     "advertise-client",
@@ -77,7 +78,7 @@ const RARE_FLAGS: &[&str] = &[
 ];
 
 /// Lays out the help of the program or of the kubectl plugin. Parsing does not change.
-pub fn arrange(program: Command, is_plugin: bool) -> Command {
+pub fn apply_help_layout(program: Command, is_plugin: bool) -> Command {
     let (name, examples) = if is_plugin {
         ("kubectl postroad", PLUGIN_EXAMPLES)
     } else {
@@ -119,7 +120,7 @@ pub fn arrange(program: Command, is_plugin: bool) -> Command {
         .before_help(commands.trim_end().to_owned())
         .after_help(footer)
         .mut_subcommands(|command| {
-            let is_node = NODES.contains(&command.get_name());
+            let is_node = NODE_COMMANDS.contains(&command.get_name());
             hide_rare_flags(command, is_node)
         })
 }
@@ -176,7 +177,7 @@ mod tests {
     use crate::settings::Cli;
 
     fn help(line: &str) -> String {
-        let program = arrange(Cli::command(), false);
+        let program = apply_help_layout(Cli::command(), false);
         let error = program.try_get_matches_from(line.split(' ')).unwrap_err();
         assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp);
         error.to_string()
@@ -185,7 +186,7 @@ mod tests {
     #[test]
     fn every_visible_command_is_listed_once() {
         for (program, is_plugin) in [(Cli::command(), false), (Plugin::command(), true)] {
-            let text = arrange(program.clone(), is_plugin)
+            let text = apply_help_layout(program.clone(), is_plugin)
                 .render_help()
                 .to_string();
             let (list, _) = text.split_once("\nOptions:").unwrap();
@@ -241,7 +242,7 @@ mod tests {
     #[test]
     fn every_rare_flag_exists() {
         let program = Cli::command();
-        let nodes = NODES
+        let nodes = NODE_COMMANDS
             .iter()
             .map(|name| program.find_subcommand(name).unwrap());
         let flags = nodes.flat_map(Command::get_arguments);

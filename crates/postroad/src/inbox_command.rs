@@ -9,11 +9,11 @@ use smtp::server::Answer;
 use tokio::net::TcpListener;
 
 use crate::failure::Failure;
-use crate::inbox_smtp::{self, Receiver};
+use crate::inbox_smtp::{self, MailReceiver};
 use crate::settings;
 use crate::shutdown::Signals;
 
-/// Runs until a signal comes.
+/// Runs `postroad inbox` until a shutdown signal arrives.
 pub async fn run(settings: settings::Inbox) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let tenants = Tenants::new(settings.data, settings.passwords).map_err(Failure::failed)?;
@@ -47,9 +47,10 @@ fn bind(address: SocketAddr, flag: &str) -> Result<(TcpListener, SocketAddr), Fa
     })
 }
 
-impl Receiver for Tenants {
+impl MailReceiver for Tenants {
     async fn store(&self, envelope: &Envelope, mut content: Vec<u8>) -> Answer {
-        // RFC 3463 X.2.1: mailbox disabled. The mail waits until the mistake is corrected.
+        // Defer with RFC 3463 X.2.1 (mailbox disabled), so that the mail stays queued until the
+        // config is corrected.
         let defer = |text: &'static str| {
             Answer::Refuse(Reply::new(450, Some(EnhancedCode::new(4, 2, 1)), text))
         };
@@ -64,15 +65,15 @@ impl Receiver for Tenants {
                 return Answer::Refuse(Reply::try_again());
             }
         };
-        match inbox_smtp::add(&inbox, envelope, content).await {
+        match inbox_smtp::store_in_inbox(&inbox, envelope, content).await {
             Ok(summary) => Answer::Committed(Reply::queued_as(&summary.id)),
             Err(reply) => Answer::Refuse(reply),
         }
     }
 }
 
-/// Removes the line that names the tenant. Only the first line counts: the relay writes it, and
-/// an application can write later ones.
+/// Removes the first line of `content`, which names the tenant, and returns the tenant. Only the
+/// first line is trusted: the relay writes it, whereas an application could forge later ones.
 fn take_tenant(content: &mut Vec<u8>) -> Option<String> {
     let end = content.iter().position(|byte| *byte == b'\n')?;
     let line = std::str::from_utf8(&content[..end]).ok()?;

@@ -1,4 +1,4 @@
-//! The SMTP server in front of an inbox, for `dev` and `inbox`.
+//! The SMTP server that receives mail for an inbox, used by `postroad dev` and `postroad inbox`.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const READ_BYTES: usize = 64 * 1024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Decides what happens to the mail that the server receives.
-pub trait Receiver: Send + Sync + 'static {
+pub trait MailReceiver: Send + Sync + 'static {
     /// Returns the response to RCPT.
     fn recipient(&self, _recipient: &Mailbox) -> Answer {
         Answer::Accept
@@ -27,7 +27,7 @@ pub trait Receiver: Send + Sync + 'static {
 }
 
 /// Accepts connections until the future is dropped.
-pub async fn serve(listener: TcpListener, receiver: impl Receiver) {
+pub async fn serve(listener: TcpListener, receiver: impl MailReceiver) {
     let (config, receiver) = (Arc::new(config()), Arc::new(receiver));
     loop {
         let Ok((socket, _)) = listener.accept().await else {
@@ -35,13 +35,18 @@ pub async fn serve(listener: TcpListener, receiver: impl Receiver) {
             continue;
         };
         let (config, receiver) = (config.clone(), receiver.clone());
-        // The delivery node reports and retries a broken connection.
+        // Ignore connection errors: the sending delivery node reports them and retries.
         tokio::spawn(async move { serve_connection(socket, config, &*receiver).await.ok() });
     }
 }
 
-/// Stores a message. A failure is logged, and gives the reply that keeps the message queued.
-pub async fn add(inbox: &Inbox, envelope: &Envelope, content: Vec<u8>) -> Result<Summary, Reply> {
+/// Stores a message in the inbox. On failure, logs the error and returns a temporary failure reply,
+/// so that the message stays queued.
+pub async fn store_in_inbox(
+    inbox: &Inbox,
+    envelope: &Envelope,
+    content: Vec<u8>,
+) -> Result<Summary, Reply> {
     let stored = inbox::Envelope {
         sender: envelope.return_path.to_string(),
         recipients: envelope.recipients.iter().map(Mailbox::to_string).collect(),
@@ -52,17 +57,19 @@ pub async fn add(inbox: &Inbox, envelope: &Envelope, content: Vec<u8>) -> Result
     })
 }
 
-/// Accepts whatever an edge with the default limits has accepted.
+/// Returns an SMTP server config that accepts any message that an edge node with default limits has
+/// accepted.
 fn config() -> Config {
     let name = Domain::parse("inbox.catch.test").unwrap_or_else(|_| Domain::localhost());
     let mut config = Config::new(Host::Domain(name));
-    // The relay adds header fields, and conversion makes content larger.
+    // Raise the limits, because the relay adds header fields and encoding conversion makes content
+    // larger.
     config.message_bytes_max *= 4;
     config.header_bytes_max *= 4;
     config.received_max *= 2;
-    // Every bounce on demand counts as an error.
+    // Disable the error limit, because every simulated bounce counts as an error.
     config.errors_max = u32::MAX;
-    // The inbox sends no success notifications, so the relay must.
+    // Do not advertise DSN: the inbox sends no success notifications, so the relay must send them.
     config.disabled_extensions.push("DSN");
     config
 }
@@ -70,7 +77,7 @@ fn config() -> Config {
 async fn serve_connection(
     mut socket: TcpStream,
     config: Arc<Config>,
-    receiver: &impl Receiver,
+    receiver: &impl MailReceiver,
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let mut session = Session::new(config, Instant::now());

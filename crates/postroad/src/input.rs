@@ -14,7 +14,8 @@ pub enum ReadError {
     TooLarge(u64),
 }
 
-/// Standard input as a file, which has a size if it is redirected from one.
+/// Returns standard input as a `File`, so that its size is available if it is redirected from a
+/// regular file.
 pub fn stdin() -> io::Result<File> {
     Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
@@ -32,7 +33,8 @@ pub fn read(file: &File, bytes_max: u64) -> Result<Vec<u8>, ReadError> {
         return Err(ReadError::TooLarge(bytes_max));
     }
     let mut bytes = Vec::new();
-    // Untouched pages cost no memory, while a growing buffer is copied. On failure it just grows.
+    // Reserve the full size up front: untouched pages cost no memory, while a growing buffer is
+    // copied. If reserving fails, the buffer grows as needed.
     let _ = bytes.try_reserve_exact(expected as usize + 1);
     file.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {

@@ -4,7 +4,7 @@
 //! settings/      what the command line and POSTROAD_* say
 //! first_start.rs the data directory of `up`: cluster id, ports, certificates
 //! dev/           `up` with an inbox as the only next hop
-//! declared.rs    what is declared: in a directory, or in the queue as documents; retry.rs takes the retry times out of it
+//! config_watch.rs    what is declared: in a directory, or in the queue as documents; queue_config.rs takes the retry times out of it
 //! secret_files.rs passwords beside the resources
 //! private.rs     what is written is for its owner alone
 //! role.rs        edge, queue, delivery: each a task that can be asked whether it is ready, and told to leave
@@ -33,9 +33,9 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 mod out;
 
 mod admin;
+mod config_watch;
 mod console;
 mod console_command;
-mod declared;
 mod describe;
 mod dev;
 mod doctor;
@@ -49,8 +49,8 @@ mod inbox_smtp;
 mod input;
 mod manuals;
 mod private;
+mod queue_config;
 mod resource_dir;
-mod retry;
 mod role;
 mod secret_files;
 mod settings;
@@ -66,7 +66,8 @@ use settings::{Cli, Command, Queue};
 /// The version and the commit, set by `build.rs`.
 const VERSION: &str = env!("POSTROAD_VERSION");
 
-// Many short-lived buffers on many threads: the system's allocator is slower and keeps more.
+// Use mimalloc: with many short-lived buffers on many threads, the system allocator is slower and
+// retains more memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -117,23 +118,27 @@ fn main() -> ExitCode {
 /// Parses the command line. When invoked as `kubectl-postroad`, the program is a kubectl plugin
 /// with the same commands.
 fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
-    let called = std::env::args_os().next();
-    let called = called.as_deref().map(std::path::Path::new);
-    let name = called.and_then(|path| path.file_stem());
+    let program_path = std::env::args_os().next();
+    let program_path = program_path.as_deref().map(std::path::Path::new);
+    let name = program_path.and_then(|path| path.file_stem());
     let is_plugin = name.is_some_and(|name| name == kubectl::PROGRAM);
     let command = match is_plugin {
         true => Plugin::command,
         false => Cli::command,
     };
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let arranged = || help::arrange(command().version(VERSION), is_plugin);
+    let arranged = || help::apply_help_layout(command().version(VERSION), is_plugin);
     let matches = parse(arranged, &arguments)?;
     let plugin = is_plugin.then(|| Plugin::new(&matches)).transpose()?;
     Ok((Cli::from_arg_matches(&matches)?, plugin))
 }
 
+/// Parses the arguments, ignoring the queue node's environment variables if a `queue` subcommand is
+/// given.
+///
 /// `queue` is both a node and the parent of subcommands, and clap validates a parent's variables
-/// even if a subcommand runs. Those may be meant for another role, like a list in POSTROAD_LISTEN.
+/// even if a subcommand runs. Those variables may be meant for another role, like a list in
+/// `POSTROAD_LISTEN`.
 fn parse(
     command: impl Fn() -> clap::Command,
     arguments: &[OsString],

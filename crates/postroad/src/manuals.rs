@@ -10,7 +10,7 @@ use crate::settings::Cli;
 
 /// Runs `postroad completions`.
 pub fn print_completions(shell: Shell) {
-    // The generator panics on a write error, such as a closed pipe.
+    // Generate into a buffer, because the generator panics on a write error such as a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "postroad", &mut script);
     print!("{}", String::from_utf8_lossy(&script));

@@ -56,11 +56,12 @@ pub fn warn(text: Arguments<'_>) {
 /// Escapes the text. Keeps a leading byte order mark, which CSV exports need.
 fn escaped(text: Arguments<'_>) -> String {
     let text = text.to_string();
-    let (mark, rest) = text.split_at(text.len() - text.trim_start_matches('\u{feff}').len());
-    [mark, &escape::lines(rest)].concat()
+    let (bom, rest) = text.split_at(text.len() - text.trim_start_matches('\u{feff}').len());
+    [bom, &escape::lines(rest)].concat()
 }
 
-/// Whether a write to standard output has failed. A command that only prints can end then.
+/// Returns whether a write to standard output has failed. A command that only prints can then stop
+/// early.
 pub fn is_closed() -> bool {
     CLOSED.load(Ordering::Relaxed)
 }
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_is_escaped_but_for_line_feeds_and_a_leading_byte_order_mark() {
+    fn output_is_escaped_except_line_feeds_and_leading_bom() {
         let text = "\u{feff}a\u{202e}\u{feff}\x1b[2J\n";
         assert_eq!(
             escaped(format_args!("{text}")),

@@ -35,15 +35,16 @@ pub fn set_private_umask() {
 
 /// Describes how to recognize a data directory and which of its entries are Postroad's.
 pub struct DataDirKind {
-    /// The marker file. Without it, no entry is assumed to be Postroad's.
-    mark: &'static str,
+    /// Name of the marker file that identifies this kind of data directory. Without it, no entry is
+    /// assumed to be Postroad's.
+    marker_file: &'static str,
     /// Names of Postroad's other entries. A trailing `*` matches any suffix.
     names: &'static [&'static str],
 }
 
 /// The data directory of `postroad up`.
 pub const UP: DataDirKind = DataDirKind {
-    mark: "up.json",
+    marker_file: "up.json",
     names: &[
         "DEV",
         "LOCK",
@@ -59,7 +60,7 @@ pub const UP: DataDirKind = DataDirKind {
 };
 /// The data directory of a queue node.
 pub const QUEUE: DataDirKind = DataDirKind {
-    mark: "IDENTITY",
+    marker_file: "IDENTITY",
     names: &[
         "LOCK",
         "NODES*",
@@ -72,17 +73,17 @@ pub const QUEUE: DataDirKind = DataDirKind {
 };
 /// The data directory of a delivery node.
 pub const DELIVERY: DataDirKind = DataDirKind {
-    mark: "journal",
+    marker_file: "journal",
     names: &["LOCK", "journal.new"],
 };
 
 impl DataDirKind {
-    fn has(&self, name: &str) -> bool {
+    fn owns_entry(&self, name: &str) -> bool {
         let is = |one: &&str| match one.strip_suffix('*') {
             Some(begin) => name.starts_with(begin),
             None => name == *one,
         };
-        name == self.mark || self.names.iter().any(is)
+        name == self.marker_file || self.names.iter().any(is)
     }
 }
 
@@ -91,8 +92,8 @@ impl DataDirKind {
 ///
 /// # Errors
 /// The directory cannot be created.
-pub fn directory(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
-    new_directory(dir)?;
+pub fn prepare_data_dir(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
+    create_private_dir(dir)?;
     let open = restrict_permissions(dir, kind, rustix::process::geteuid().as_raw());
     if open > 0 {
         tracing::warn!(
@@ -108,7 +109,7 @@ pub fn directory(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The directory cannot be created.
-pub fn new_directory(dir: &Path) -> Result<(), Failure> {
+pub fn create_private_dir(dir: &Path) -> Result<(), Failure> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -121,21 +122,25 @@ pub fn new_directory(dir: &Path) -> Result<(), Failure> {
 fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
     let Ok(top) = fs::metadata(dir) else { return 0 };
     // Root does not need group access.
-    let by_group = top.uid() != own_uid && own_uid != 0;
-    let forbidden_bits = if by_group { OTHERS } else { GROUP_AND_OTHERS };
-    if by_group {
+    let needs_group_access = top.uid() != own_uid && own_uid != 0;
+    let forbidden_bits = if needs_group_access {
+        OTHERS
+    } else {
+        GROUP_AND_OTHERS
+    };
+    if needs_group_access {
         rustix::process::umask(Mode::RWXO);
     }
     let (ours, others): (Vec<PathBuf>, Vec<PathBuf>) = entries(dir).partition(|entry| {
         entry
             .file_name()
-            .is_some_and(|name| kind.has(&name.to_string_lossy()))
+            .is_some_and(|name| kind.owns_entry(&name.to_string_lossy()))
     });
-    let is_known = dir.join(kind.mark).exists();
+    let is_known = dir.join(kind.marker_file).exists();
     let mut open = 0;
     // Leave a volume's root unchanged, since it has no other users. Also leave a directory that
     // contains unrelated files.
-    let is_volume = by_group && top.mode() & SET_GROUP_ID != 0;
+    let is_volume = needs_group_access && top.mode() & SET_GROUP_ID != 0;
     if others.is_empty() && (is_known || ours.is_empty()) && !is_volume {
         open += restrict_path(dir, &top, own_uid, forbidden_bits);
     }
@@ -188,9 +193,9 @@ fn restrict_path(path: &Path, found: &Metadata, own_uid: u32, forbidden_bits: u3
     }
     // Change only this user's files. Root could change others too, but would lock out programs that
     // run as their owners.
-    let may = found.uid() == own_uid;
+    let is_owner = found.uid() == own_uid;
     let changed =
-        may.then(|| fs::set_permissions(path, Permissions::from_mode(mode & !forbidden_bits)));
+        is_owner.then(|| fs::set_permissions(path, Permissions::from_mode(mode & !forbidden_bits)));
     match changed {
         Some(Ok(())) => 0,
         // The entry was deleted concurrently.
@@ -204,7 +209,7 @@ mod tests {
     use super::*;
 
     /// Creates a tree with loose permissions, as left by an earlier version or another umask.
-    fn open_tree() -> tempfile::TempDir {
+    fn permissive_tree() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let inner = dir.path().join("queue-1/log");
         fs::create_dir_all(&inner).unwrap();
@@ -229,7 +234,7 @@ mod tests {
 
     #[test]
     fn own_entries_become_owner_only() {
-        let dir = open_tree();
+        let dir = permissive_tree();
         let own_uid = fs::metadata(dir.path()).unwrap().uid();
         assert_eq!(restrict_permissions(dir.path(), &UP, own_uid), 0);
         assert_eq!(modes(dir.path()), [0o700, 0o700, 0o700, 0o600]);
@@ -237,7 +242,7 @@ mod tests {
 
     #[test]
     fn unrelated_entries_are_unchanged() {
-        let dir = open_tree();
+        let dir = permissive_tree();
         let own_uid = fs::metadata(dir.path()).unwrap().uid();
         let site = dir.path().join("index.html");
         fs::write(&site, "hello").unwrap();
@@ -246,7 +251,7 @@ mod tests {
         assert_eq!(modes(dir.path()), [0o775, 0o700, 0o700, 0o600]);
         assert_eq!(fs::metadata(&site).unwrap().mode() & 0o777, 0o644);
 
-        let before = open_tree();
+        let before = permissive_tree();
         fs::remove_file(before.path().join("up.json")).unwrap();
         assert_eq!(restrict_permissions(before.path(), &UP, own_uid), 0);
         assert_eq!(modes(before.path()), [0o775, 0o755, 0o777, 0o664]);
@@ -254,9 +259,10 @@ mod tests {
 
     #[test]
     fn entries_of_other_users_are_unchanged_and_counted() {
-        let dir = open_tree();
+        let dir = permissive_tree();
         let other = fs::metadata(dir.path()).unwrap().uid() + 1;
-        // The setgid root counts as a volume's root.
+        // The setgid top directory is treated as a volume's root, so only the three entries below
+        // it are counted.
         assert_eq!(restrict_permissions(dir.path(), &UP, other), 3);
         assert_eq!(modes(dir.path()), [0o775, 0o755, 0o777, 0o664]);
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();

@@ -15,16 +15,17 @@ use std::time::Duration;
 
 use delivery::{Credential, Credentials};
 use parking_lot::Mutex;
-use resource::{Catalog, Compiled, DocumentKind, InvalidResources};
+use resource::{Catalog, CompiledResources, DocumentKind, InvalidResources};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use util::clock::unix_ms;
 
-use crate::secret_files::{self, Secrets};
+use crate::secret_files::{self, SecretReader};
 use files::{Fingerprint, fingerprint, read_files};
 
-/// Polling interval. Polling works on every kind of volume, and changes apply within seconds.
-const POLL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
+/// Interval between polls of the resource directory. Polling works on every kind of volume, and
+/// changes apply within seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
 /// A change is read only after the directory has been stable this long, to avoid partially written
 /// files.
 const DEBOUNCE: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
@@ -83,24 +84,24 @@ impl DirError {
 type DirFingerprint = (Fingerprint, Fingerprint);
 
 fn dir_fingerprint(path: &Path) -> Result<DirFingerprint, DirError> {
-    Ok((fingerprint(path)?, secret_files::stamps(path)))
+    Ok((fingerprint(path)?, secret_files::file_stamps(path)))
 }
 
 /// The result of reading a directory once.
 struct DirSnapshot {
     fingerprint: DirFingerprint,
-    compiled: Compiled,
+    compiled: CompiledResources,
     secrets: secret_files::LoadedSecrets,
-    /// Names of the files that declare resources. `empty` has the others.
+    /// Names of the files that declare at least one resource.
     declaring: BTreeSet<String>,
     empty: BTreeSet<String>,
     notes: Vec<String>,
 }
 
 impl DirSnapshot {
-    fn read(path: &Path, secrets: &Mutex<Secrets>) -> Result<DirSnapshot, DirError> {
+    fn read(path: &Path, secrets: &Mutex<SecretReader>) -> Result<DirSnapshot, DirError> {
         // Take the fingerprint before reading, so that the next poll detects concurrent changes.
-        let seen = dir_fingerprint(path)?;
+        let current_fingerprint = dir_fingerprint(path)?;
         let files = read_files(path)?;
         let (mut declaring, mut empty) = (BTreeSet::new(), BTreeSet::from_iter(files.others));
         for (name, text) in &files.texts {
@@ -110,15 +111,16 @@ impl DirSnapshot {
             };
         }
         let mut compiled = compile(path, files.texts)?;
-        // A poisoned lock still holds the previously read Secrets.
+        // The shared reader remembers the last good value of each Secret across reads.
         let mut secrets = secrets.lock();
         let mut secrets = secrets.read(&mut compiled);
-        // A directory with only a pool belongs to a pod, whose Secrets come through the queue.
+        // A directory with only a pool belongs to a pod, which receives its Secrets through the
+        // queue. Missing Secret files are then not errors.
         if compiled.documents.is_empty() && !path.join(crate::secret_files::SECRETS).exists() {
             secrets.faults.clear();
         }
         Ok(DirSnapshot {
-            fingerprint: seen,
+            fingerprint: current_fingerprint,
             compiled,
             secrets,
             declaring,
@@ -165,7 +167,7 @@ impl DirSnapshot {
         if self.compiled.is_empty() && !before.compiled.is_empty() {
             return Some("it holds no resources any more; put them back, or stop the node".into());
         }
-        if self.compiled.domains() == 0 && before.compiled.domains() > 0 {
+        if self.compiled.domain_count() == 0 && before.compiled.domain_count() > 0 {
             let text = "no RelayDomain is declared any more; put one back, or stop the node";
             return Some(text.into());
         }
@@ -173,10 +175,11 @@ impl DirSnapshot {
     }
 }
 
-/// The result of reading a directory, for administration commands.
+/// The outcome of the latest read of a resource directory, as reported to admin commands.
 #[derive(Clone, Default)]
 pub struct Status {
-    /// Why the previous configuration is kept.
+    /// The reason why the latest version was rejected and the previous config is still in use, if
+    /// so.
     pub rejected: Option<String>,
     /// Why Secrets of accounts cannot be used.
     pub edge_faults: Vec<String>,
@@ -194,11 +197,12 @@ type Refresh = oneshot::Sender<()>;
 pub struct WatchedDir {
     /// The directory's absolute path.
     pub path: PathBuf,
-    /// Changes after each change of the channels below, and after each rejection.
+    /// The outcome of the latest read. Updated after each change of the catalog or credentials, and
+    /// after each rejection.
     pub status: watch::Receiver<Status>,
     refresh: mpsc::Sender<Refresh>,
     /// The catalog, or `None` while there are no resources yet.
-    pub declared: watch::Receiver<Option<Arc<Catalog>>>,
+    pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
     /// The smart host credentials.
     pub credentials: watch::Receiver<Arc<Credentials>>,
 }
@@ -222,7 +226,7 @@ impl WatchedDir {
 /// The first version is unusable.
 pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<WatchedDir, DirError> {
     let salt: [u8; 32] = rand::random();
-    let secrets = Arc::new(Mutex::new(Secrets::new(&path, &salt)));
+    let secrets = Arc::new(Mutex::new(SecretReader::new(&path, &salt)));
     let first = {
         let (path, secrets) = (path.clone(), secrets.clone());
         let work = tokio::task::spawn_blocking(move || DirSnapshot::read(&path, &secrets));
@@ -240,44 +244,44 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
         catalog_tx,
         credentials_tx,
         status_tx,
-        used: None,
-        refused: None,
+        current: None,
+        rejected_fingerprint: None,
     };
     watcher.apply(first);
-    tokio::spawn(async move { stop.run_until_cancelled(watcher.follow(requests)).await });
+    tokio::spawn(async move { stop.run_until_cancelled(watcher.run(requests)).await });
     Ok(WatchedDir {
         path: absolute,
         status,
         refresh,
-        declared,
+        catalog: declared,
         credentials,
     })
 }
 
 struct Watcher {
     path: PathBuf,
-    /// Used by one read at a time.
-    secrets: Arc<Mutex<Secrets>>,
+    /// The reader of Secret files. Only one directory read uses it at a time.
+    secrets: Arc<Mutex<SecretReader>>,
     catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
     credentials_tx: watch::Sender<Arc<Credentials>>,
     status_tx: watch::Sender<Status>,
-    /// The version in use.
-    used: Option<DirSnapshot>,
+    /// The snapshot of the directory that is currently in effect.
+    current: Option<DirSnapshot>,
     /// The fingerprint of the last rejected version. The inner `None` means that the directory was
     /// unreadable.
-    refused: Option<Option<DirFingerprint>>,
+    rejected_fingerprint: Option<Option<DirFingerprint>>,
 }
 
 impl Watcher {
-    async fn follow(&mut self, mut requests: mpsc::Receiver<Refresh>) {
+    async fn run(&mut self, mut requests: mpsc::Receiver<Refresh>) {
         loop {
             let request = tokio::select! {
-                () = tokio::time::sleep(POLL) => None,
+                () = tokio::time::sleep(POLL_INTERVAL) => None,
                 Some(request) = requests.recv() => Some(request),
             };
             while !self.update().await {}
             if let Some(request) = request {
-                // The command may have given up.
+                // Ignore send errors: the requesting command may have timed out.
                 let _ = request.send(());
             }
         }
@@ -285,18 +289,20 @@ impl Watcher {
 
     /// Reads the directory if it changed. Returns false if it is still changing.
     async fn update(&mut self) -> bool {
-        let seen = self.run_blocking(dir_fingerprint).await.ok();
-        let same = self.used.as_ref().map(|used| &used.fingerprint) == seen.as_ref();
-        let again = same && (self.used.as_ref()).is_some_and(|used| used.secrets.should_retry);
-        let known = match &self.refused {
-            Some(refused) => *refused == seen,
-            None => same && !again,
+        let current_fingerprint = self.run_blocking(dir_fingerprint).await.ok();
+        let same =
+            self.current.as_ref().map(|used| &used.fingerprint) == current_fingerprint.as_ref();
+        let retry_secrets =
+            same && (self.current.as_ref()).is_some_and(|used| used.secrets.should_retry);
+        let known = match &self.rejected_fingerprint {
+            Some(refused) => *refused == current_fingerprint,
+            None => same && !retry_secrets,
         };
         if known {
             return true;
         }
         tokio::time::sleep(DEBOUNCE).await;
-        if self.run_blocking(dir_fingerprint).await.ok() != seen {
+        if self.run_blocking(dir_fingerprint).await.ok() != current_fingerprint {
             return false;
         }
         let secrets = self.secrets.clone();
@@ -304,19 +310,23 @@ impl Watcher {
             .run_blocking(move |path| DirSnapshot::read(path, &secrets))
             .await;
         // The directory changed while it was being read.
-        if self.run_blocking(dir_fingerprint).await.ok() != seen {
+        if self.run_blocking(dir_fingerprint).await.ok() != current_fingerprint {
             return false;
         }
         match found {
-            Ok(found) if seen.as_ref() != Some(&found.fingerprint) => return false,
-            // The Secrets that were unreadable still are.
-            Ok(found) if again && found.secrets.should_retry && self.refused.is_none() => {}
+            Ok(found) if current_fingerprint.as_ref() != Some(&found.fingerprint) => return false,
+            // Only a retry of unreadable Secrets, which failed again, so there is nothing new to
+            // apply.
+            Ok(found)
+                if retry_secrets
+                    && found.secrets.should_retry
+                    && self.rejected_fingerprint.is_none() => {}
             Ok(found) => crate::threads::run_blocking(|| self.apply(found)),
             Err(error) => {
                 // I/O errors can be transient, so retry even if the files have not changed.
-                self.refused = match error {
+                self.rejected_fingerprint = match error {
                     DirError::Io { .. } => Some(None),
-                    _ => Some(seen),
+                    _ => Some(current_fingerprint),
                 };
                 self.keep_previous(error.to_string());
             }
@@ -327,14 +337,14 @@ impl Watcher {
     /// Runs a blocking file system operation, and reports it if it hangs.
     async fn run_blocking<T: Send + 'static>(
         &mut self,
-        what: impl FnOnce(&Path) -> Result<T, DirError> + Send + 'static,
+        operation: impl FnOnce(&Path) -> Result<T, DirError> + Send + 'static,
     ) -> Result<T, DirError> {
         let path = self.path.clone();
-        let mut work = tokio::task::spawn_blocking(move || what(&path));
+        let mut work = tokio::task::spawn_blocking(move || operation(&path));
         let answer = match tokio::time::timeout(FILE_SYSTEM_TIMEOUT, &mut work).await {
             Ok(answer) => answer,
             Err(_) => {
-                self.refused = Some(None);
+                self.rejected_fingerprint = Some(None);
                 self.keep_previous(format!(
                     "{} did not answer for {} s; look after its file system",
                     self.path.display(),
@@ -349,23 +359,23 @@ impl Watcher {
     /// Publishes a new version, unless it looks like accidental loss of resources.
     fn apply(&mut self, found: DirSnapshot) {
         let missing = self
-            .used
+            .current
             .as_ref()
             .and_then(|used| found.accidental_loss(used));
         if let Some(text) = missing {
-            self.refused = Some(Some(found.fingerprint));
+            self.rejected_fingerprint = Some(Some(found.fingerprint));
             let path = self.path.clone();
             return self.keep_previous(DirError::Missing { path, text }.to_string());
         }
         let path = self.path.display();
-        let noted = self.used.as_ref().map(|used| &used.notes);
+        let noted = self.current.as_ref().map(|used| &used.notes);
         if noted != Some(&found.notes) {
             for note in &found.notes {
                 tracing::warn!(%path, "{note}");
             }
         }
         let faults = &found.secrets.faults;
-        if self.used.as_ref().map(|used| &used.secrets.faults) != Some(faults) {
+        if self.current.as_ref().map(|used| &used.secrets.faults) != Some(faults) {
             for fault in faults {
                 tracing::error!(%path, fault, "a Secret cannot be used");
             }
@@ -374,8 +384,8 @@ impl Watcher {
         let credentials = self.with_previous_credentials(found.credentials());
         // Publish the credentials before the resources that reference them.
         self.credentials_tx.send_replace(Arc::new(credentials));
-        let is_first = self.used.is_none();
-        self.refused = None;
+        let is_first = self.current.is_none();
+        self.rejected_fingerprint = None;
         // Waiting for the first resources also counts as unusable config.
         let waits = f64::from(u8::from(found.compiled.is_empty()));
         metrics::gauge!("postroad_config_unusable", "path" => path.to_string()).set(waits);
@@ -386,7 +396,7 @@ impl Watcher {
         } else {
             let catalog = found.compiled.catalog();
             if !is_first {
-                let (inbound, networks) = catalog.counts();
+                let (inbound, networks) = catalog.domain_and_network_counts();
                 tracing::info!(%path, inbound, networks, "resources read again");
             }
             let before = self.catalog_tx.borrow().clone().unwrap_or_default();
@@ -394,7 +404,7 @@ impl Watcher {
             self.catalog_tx.send_replace(Some(Arc::new(catalog)));
         }
         self.status_tx.send_replace(found.status());
-        self.used = Some(found);
+        self.current = Some(found);
     }
 
     /// Adds the previous credentials that the catalog still references, so that queued mail of a
@@ -436,19 +446,19 @@ impl Watcher {
 ///
 /// # Errors
 /// The resources are unreadable or invalid.
-pub fn compile_dir(path: &Path) -> Result<(Compiled, Vec<String>), DirError> {
+pub fn compile_dir(path: &Path) -> Result<(CompiledResources, Vec<String>), DirError> {
     let files = read_files(path)?;
     Ok((compile(path, files.texts)?, files.notes))
 }
 
 /// The name and the text of each file.
-pub type Texts = Vec<(String, String)>;
+pub type FileTexts = Vec<(String, String)>;
 
 /// Returns a directory's resource files, and notes as from [`compile_dir`].
 ///
 /// # Errors
 /// A file is unreadable.
-pub fn read_texts(path: &Path) -> Result<(Texts, Vec<String>), DirError> {
+pub fn read_texts(path: &Path) -> Result<(FileTexts, Vec<String>), DirError> {
     let files = read_files(path)?;
     Ok((files.texts, files.notes))
 }
@@ -457,7 +467,7 @@ pub fn read_texts(path: &Path) -> Result<(Texts, Vec<String>), DirError> {
 ///
 /// # Errors
 /// The resources are invalid.
-pub fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<Compiled, DirError> {
+pub fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<CompiledResources, DirError> {
     resource::compile_dir(texts).map_err(|source| DirError::Invalid {
         path: path.into(),
         source,

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use resource::{ProcessName, parse_hostname};
+use resource::{ProcessHostnames, parse_hostname};
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::declared::CatalogReceiver;
+use crate::config_watch::CatalogReceiver;
 use crate::failure::Failure;
 use crate::settings::{self, ClientNode};
 use crate::{health, shutdown};
@@ -46,14 +46,14 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Creates a probe. `ask` returns the reason if the role is not ready.
+    /// Creates a probe. `check_ready` returns the reason if the role is not ready.
     pub fn new(
         name: impl Into<String>,
-        ask: impl Fn() -> Result<(), String> + Send + Sync + 'static,
+        check_ready: impl Fn() -> Result<(), String> + Send + Sync + 'static,
     ) -> Probe {
         Probe {
             name: name.into(),
-            check: Arc::new(ask),
+            check: Arc::new(check_ready),
             declared: None,
         }
     }
@@ -90,7 +90,7 @@ impl Probe {
 }
 
 /// Runs a process with a single role.
-async fn serve_alone(
+async fn run_single_role(
     role: Role,
     admin: settings::AdminListen,
     metrics: metrics_exporter_prometheus::PrometheusHandle,
@@ -112,7 +112,7 @@ fn client(node: &ClientNode, tls: Arc<NodeTls>, name: &str) -> Result<QueueClien
 }
 
 /// Loads a certificate, checks that it is for `role`, and starts watching its files.
-pub fn certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Failure> {
+pub fn load_certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Failure> {
     let tls = NodeTls::load(dir).map_err(Failure::failed)?;
     let found = tls.identity();
     if found.role != role {
@@ -122,7 +122,7 @@ pub fn certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Failure>
         )));
     }
     let tls = Arc::new(tls);
-    tls.follow();
+    tls.spawn_reload_task();
     Ok(tls)
 }
 
@@ -138,10 +138,10 @@ fn system_name() -> String {
 }
 
 /// Returns the candidates for this process's SMTP name: the configured name and the machine's.
-pub fn process_name(given: Option<&str>) -> Result<ProcessName, Failure> {
+pub fn process_name(given: Option<&str>) -> Result<ProcessHostnames, Failure> {
     let given = parse_hostname(given.unwrap_or_default());
     let given = given.map_err(|error| Failure::usage(format!("--hostname: {error}")))?;
-    Ok(ProcessName {
+    Ok(ProcessHostnames {
         given: given.map(Into::into),
         // An invalid host name counts as none.
         machine: parse_hostname(&system_name())
@@ -154,5 +154,5 @@ pub fn process_name(given: Option<&str>) -> Result<ProcessName, Failure> {
 /// Returns the SMTP host name that a command uses.
 pub fn hostname(given: Option<&str>) -> Result<message::Domain, Failure> {
     let name = process_name(given)?;
-    message::Domain::parse(name.at_queue(None).name).map_err(Failure::failed)
+    message::Domain::parse(name.for_queue(None).name).map_err(Failure::failed)
 }

@@ -21,7 +21,9 @@ use keys::{FileError, FileStamp};
 use resource::document::sha256;
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::seal::CertificateBody;
-use resource::{AccountFile, CA_FILE, CaBundle, Compiled, Document, SinkSecrets, read_ca_bundle};
+use resource::{
+    AccountFile, CA_FILE, CaBundle, CompiledResources, Document, SinkSecrets, read_ca_bundle,
+};
 use sasl::{SALT_BYTES, Secret, Verifier};
 
 /// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
@@ -34,7 +36,7 @@ const FILES: [&str; 7] = [
     PASSWORD,
     CLIENT_SECRET,
     REFRESH_TOKEN,
-    PREVIOUS,
+    PREVIOUS_PASSWORD,
     CertificateBody::CERTIFICATE,
     CertificateBody::KEY,
 ];
@@ -42,7 +44,7 @@ pub const USERNAME: &str = "username";
 pub const PASSWORD: &str = "password";
 const CLIENT_SECRET: &str = "client-secret";
 const REFRESH_TOKEN: &str = "refresh-token";
-const PREVIOUS: &str = "previousPassword";
+const PREVIOUS_PASSWORD: &str = "previousPassword";
 /// Maximum bytes of a password. Tokens used as passwords have a few thousand.
 pub const PASSWORD_BYTES_MAX: usize = 8192;
 
@@ -70,12 +72,12 @@ pub enum SecretError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A file has invalid content.
-    #[error("{} {why}", keys::redacted_path(.path))]
+    #[error("{} {reason}", keys::redacted_path(.path))]
     Content {
         /// The file.
         path: PathBuf,
         /// The problem and its remedy.
-        why: String,
+        reason: String,
     },
 }
 
@@ -98,9 +100,9 @@ impl SecretError {
 /// The Secret has no password, or a file is unusable.
 pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
     let dir = resources.join(SECRETS).join(secret_name);
-    let password = none_if_missing(line(&dir.join(PASSWORD)))?;
-    let client_secret = none_if_missing(line(&dir.join(CLIENT_SECRET)))?;
-    let refresh_token = none_if_missing(line(&dir.join(REFRESH_TOKEN)))?;
+    let password = none_if_missing(read_single_line(&dir.join(PASSWORD)))?;
+    let client_secret = none_if_missing(read_single_line(&dir.join(CLIENT_SECRET)))?;
+    let refresh_token = none_if_missing(read_single_line(&dir.join(REFRESH_TOKEN)))?;
     let certificate = certificate(&dir)?;
     let (password, client_secret) = match (password, client_secret) {
         (Some(password), client_secret) => (password, client_secret),
@@ -109,19 +111,21 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
         (None, None) => {
             return Err(SecretError::Content {
                 path: dir,
-                why: "holds no file password, nor client-secret or refresh-token for OAuth, nor \
+                reason:
+                    "holds no file password, nor client-secret or refresh-token for OAuth, nor \
                       tls.crt with tls.key for a certificate; write the secret into one of them"
-                    .into(),
+                        .into(),
             });
         }
     };
     Ok(Login {
-        username: none_if_missing(line(&dir.join(USERNAME)))?,
+        username: none_if_missing(read_single_line(&dir.join(USERNAME)))?,
         password: password.into(),
         client_secret: client_secret.map(Secret::from),
         refresh_token: refresh_token.map(Secret::from),
         certificate,
-        previous: none_if_missing(line(&dir.join(PREVIOUS)))?.map(Secret::from),
+        previous: none_if_missing(read_single_line(&dir.join(PREVIOUS_PASSWORD)))?
+            .map(Secret::from),
     })
 }
 
@@ -134,9 +138,9 @@ fn certificate(dir: &Path) -> Result<Option<CertificateBody>, SecretError> {
     let certificate = read(CertificateBody::CERTIFICATE)?;
     let key = read(CertificateBody::KEY)?;
     let found = CertificateBody::read(certificate.as_deref(), key.as_deref());
-    found.map_err(|why| SecretError::Content {
+    found.map_err(|reason| SecretError::Content {
         path: dir.into(),
-        why: why.to_string(),
+        reason: reason.to_string(),
     })
 }
 
@@ -147,9 +151,9 @@ fn sink_secrets(dir: PathBuf) -> Result<SinkSecrets, SecretError> {
     let [current, next, ca] = SinkSecrets::FILES.map(read);
     let (current, next, ca) = (current?, next?, ca?);
     let found = SinkSecrets::read([current.as_deref(), next.as_deref(), ca.as_deref()]);
-    found.map_err(|why| SecretError::Content {
+    found.map_err(|reason| SecretError::Content {
         path: dir,
-        why: why.to_string(),
+        reason: reason.to_string(),
     })
 }
 
@@ -157,7 +161,7 @@ fn ca_bundle(dir: PathBuf) -> Result<CaBundle, SecretError> {
     let file = none_if_missing(keys::read_limited(&dir.join(CA_FILE)).map_err(SecretError::from))?;
     read_ca_bundle(file.as_deref()).map_err(|error| SecretError::Content {
         path: dir,
-        why: error.to_string(),
+        reason: error.to_string(),
     })
 }
 
@@ -173,10 +177,10 @@ fn none_if_missing<T>(found: Result<T, SecretError>) -> Result<Option<T>, Secret
 }
 
 /// Reads a single-line file.
-fn line(path: &Path) -> Result<String, SecretError> {
-    one_line(&keys::read_text(path)?).map_err(|why| SecretError::Content {
+fn read_single_line(path: &Path) -> Result<String, SecretError> {
+    validate_single_line(&keys::read_text(path)?).map_err(|reason| SecretError::Content {
         path: path.into(),
-        why: why.into(),
+        reason: reason.into(),
     })
 }
 
@@ -185,7 +189,7 @@ fn line(path: &Path) -> Result<String, SecretError> {
 ///
 /// # Errors
 /// Returns the problem and its remedy.
-pub fn one_line(text: &str) -> Result<String, &'static str> {
+pub fn validate_single_line(text: &str) -> Result<String, &'static str> {
     let is_around = |c: char| matches!(c, '\r' | '\n' | '\u{feff}' | '\u{1a}');
     let line = text.trim_matches(is_around);
     if line.is_empty() {
@@ -205,8 +209,8 @@ pub fn one_line(text: &str) -> Result<String, &'static str> {
     Ok(line.into())
 }
 
-/// Returns the stamps of all Secret files, for change detection.
-pub fn stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
+/// Returns the file metadata of all Secret files, for change detection.
+pub fn file_stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
     // The directory is optional. An unreadable Secret is reported when a resource references it.
     let Ok(secrets) = std::fs::read_dir(resources.join(SECRETS)) else {
         return Vec::new();
@@ -226,7 +230,7 @@ pub fn stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
 }
 
 /// Reads the Secrets that a directory's resources reference, and remembers their last good values.
-pub struct Secrets {
+pub struct SecretReader {
     resources: PathBuf,
     /// The key from which salts are derived, so that an account always gets the same salt.
     key: Vec<u8>,
@@ -247,17 +251,17 @@ pub struct LoadedSecrets {
     pub credentials: BTreeMap<(String, String), Login>,
     /// Error messages for unusable Secrets.
     pub faults: Vec<String>,
-    /// How many of the first `faults` are about accounts.
+    /// Number of entries at the start of `faults` that concern accounts.
     pub account_faults: usize,
     /// Whether some errors may be transient, so that the read should be retried.
     pub should_retry: bool,
 }
 
-impl Secrets {
+impl SecretReader {
     /// Creates a reader. `key` derives the salts: a random per-node value, or the cluster id if all
     /// writers of the same accounts must produce the same verifiers.
-    pub fn new(resources: &Path, key: &[u8]) -> Secrets {
-        Secrets {
+    pub fn new(resources: &Path, key: &[u8]) -> SecretReader {
+        SecretReader {
             resources: resources.into(),
             key: key.into(),
             last_good: HashMap::new(),
@@ -269,20 +273,20 @@ impl Secrets {
 
     /// Reads the referenced Secrets, and completes the documents of accounts whose passwords are
     /// stored there.
-    pub fn read(&mut self, compiled: &mut Compiled) -> LoadedSecrets {
+    pub fn read(&mut self, compiled: &mut CompiledResources) -> LoadedSecrets {
         let mut found = LoadedSecrets::default();
         let mut good = HashMap::new();
         let mut accounts = HashMap::new();
         let mut usernames = HashMap::new();
         for account in &compiled.accounts {
-            let what = format!("account {} of {}", account.name, account.namespace);
-            let Some(login) = self.login(&account.secret_name, &what, &mut found) else {
+            let label = format!("account {} of {}", account.name, account.namespace);
+            let Some(login) = self.login(&account.secret_name, &label, &mut found) else {
                 continue;
             };
             if login.password.expose().is_empty() {
-                let why = "secrets/NAME holds no password; write one into the file password";
-                let why = why.replace("NAME", &account.secret_name);
-                found.faults.push(format!("{what}: {why}"));
+                let reason = "secrets/NAME holds no password; write one into the file password";
+                let reason = reason.replace("NAME", &account.secret_name);
+                found.faults.push(format!("{label}: {reason}"));
                 continue;
             }
             good.insert(account.secret_name.clone(), login.clone());
@@ -291,9 +295,9 @@ impl Secrets {
                 Some((of, secret)) if of == login => secret,
                 _ => self.verifiers(account, &login),
             };
-            let username = encode::account_username(named(account), &account.spec, &secret);
-            if let Some(other) = usernames.insert(username.to_lowercase(), what.clone()) {
-                found.faults.push(format!("{what}: {other} has the user name {username} too, and only one of them can log in; change one"));
+            let username = encode::account_username(resource_id(account), &account.spec, &secret);
+            if let Some(other) = usernames.insert(username.to_lowercase(), label.clone()) {
+                found.faults.push(format!("{label}: {other} has the user name {username} too, and only one of them can log in; change one"));
             }
             match document(account, &secret) {
                 Ok(document) => {
@@ -305,14 +309,14 @@ impl Secrets {
                         Err(place) => documents.insert(place, document),
                     }
                 }
-                Err(why) => found.faults.push(format!("{what}: {why}")),
+                Err(reason) => found.faults.push(format!("{label}: {reason}")),
             }
             accounts.insert(key, (login, secret));
         }
         found.account_faults = found.faults.len();
         for one in &compiled.credentials {
-            let what = format!("login {} at a smart host", one.secret_name);
-            if let Some(login) = self.login(&one.secret_name, &what, &mut found) {
+            let label = format!("login {} at a smart host", one.secret_name);
+            if let Some(login) = self.login(&one.secret_name, &label, &mut found) {
                 good.insert(one.secret_name.clone(), login.clone());
                 let name = (one.namespace.clone(), one.secret_name.clone());
                 found.credentials.insert(name, login);
@@ -331,7 +335,7 @@ impl Secrets {
         all.is_dir() && matches!(all.join(secret_name).try_exists(), Ok(false))
     }
 
-    fn read_sinks(&mut self, compiled: &mut Compiled, found: &mut LoadedSecrets) {
+    fn read_sinks(&mut self, compiled: &mut CompiledResources, found: &mut LoadedSecrets) {
         let before = std::mem::take(&mut self.sinks);
         for sink in &mut compiled.sinks {
             let name = &sink.secret_name;
@@ -351,7 +355,7 @@ impl Secrets {
         }
     }
 
-    fn read_ca_bundles(&mut self, compiled: &mut Compiled, found: &mut LoadedSecrets) {
+    fn read_ca_bundles(&mut self, compiled: &mut CompiledResources, found: &mut LoadedSecrets) {
         let before = std::mem::take(&mut self.ca_bundles);
         for file in &mut compiled.ca_files {
             let name = &file.secret_name;
@@ -369,7 +373,7 @@ impl Secrets {
     }
 
     /// Returns a Secret's credentials, or its last good ones on error.
-    fn login(&self, secret_name: &str, what: &str, found: &mut LoadedSecrets) -> Option<Login> {
+    fn login(&self, secret_name: &str, label: &str, found: &mut LoadedSecrets) -> Option<Login> {
         match read(&self.resources, secret_name) {
             Ok(login) => Some(login),
             Err(fault) => {
@@ -379,11 +383,13 @@ impl Secrets {
                     .get(secret_name)
                     .filter(|_| !self.is_removed(secret_name))
                     .cloned();
-                let then = match former {
+                let consequence = match former {
                     Some(_) => "the previous one goes on",
                     None => "it cannot log in until then",
                 };
-                found.faults.push(format!("{what}: {fault}; {then}"));
+                found
+                    .faults
+                    .push(format!("{label}: {fault}; {consequence}"));
                 former
             }
         }
@@ -403,7 +409,7 @@ impl Secrets {
     }
 }
 
-fn named(account: &AccountFile) -> ResourceId<'_> {
+fn resource_id(account: &AccountFile) -> ResourceId<'_> {
     ResourceId {
         namespace: &account.namespace,
         name: &account.name,
@@ -412,7 +418,7 @@ fn named(account: &AccountFile) -> ResourceId<'_> {
 }
 
 fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, String> {
-    let document = encode::submission_account(named(account), &account.spec, secret);
+    let document = encode::submission_account(resource_id(account), &account.spec, secret);
     document.map_err(|faults| {
         let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
         texts.join("; ")
@@ -424,7 +430,8 @@ fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, S
 fn salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYTES] {
     let mut text = b"postroad account salt v1\0".to_vec();
     text.extend_from_slice(key);
-    // Neither a namespace nor a name has a slash.
+    // Slashes separate the parts unambiguously, because neither a namespace nor a name contains
+    // one.
     text.extend_from_slice(format!("/{namespace}/{name}").as_bytes());
     let mut salt = [0; SALT_BYTES];
     salt.copy_from_slice(&sha256(&text)[..SALT_BYTES]);

@@ -1,5 +1,6 @@
-//! Runs the roles and shuts them down in order: stop accepting new work, finish work in progress,
-//! and finally hand over queue leadership, because the other roles need the queue until then.
+//! Runs the process's roles (edge, delivery, queue) and shuts them down in order: stop accepting
+//! new work, finish work in progress, and finally hand over queue leadership, because the other
+//! roles need the queue until then.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between warnings that explain why a role is not ready yet.
 const NOT_READY_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// SIGTERM and SIGINT.
+/// Listeners for the shutdown signals SIGTERM and SIGINT.
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -41,14 +42,15 @@ impl Signals {
     }
 }
 
-/// The roles that are still running. Roles in the same stage shut down together.
+/// The tasks of the roles (edge, delivery, queue) that are still running. Roles in the same
+/// shutdown stage stop together.
 struct RunningRoles {
     tasks: JoinSet<Result<(), Failure>>,
     names: HashMap<Id, (usize, String)>,
-    stops: Vec<CancellationToken>,
+    stage_stop_tokens: Vec<CancellationToken>,
 }
 
-/// The stage and result of a role that has exited.
+/// The shutdown stage and result of a role (edge, delivery or queue) that has exited.
 struct RoleExit {
     stage: usize,
     outcome: Result<(), Failure>,
@@ -59,7 +61,7 @@ impl RunningRoles {
         let mut running = RunningRoles {
             tasks: JoinSet::new(),
             names: HashMap::new(),
-            stops: Vec::new(),
+            stage_stop_tokens: Vec::new(),
         };
         for (stage, roles) in stages.into_iter().enumerate() {
             let all = CancellationToken::new();
@@ -72,7 +74,7 @@ impl RunningRoles {
                 let task = running.tasks.spawn(role.task);
                 running.names.insert(task.id(), (stage, role.probe.name));
             }
-            running.stops.push(all);
+            running.stage_stop_tokens.push(all);
         }
         running
     }
@@ -116,7 +118,7 @@ pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), 
         .collect();
     let mut running = RunningRoles::start(stages);
     let mut announce = Some(announce);
-    let ready = all_ready(&probes);
+    let ready = wait_until_all_ready(&probes);
     tokio::pin!(ready);
     let mut failure = Ok(());
     loop {
@@ -149,8 +151,8 @@ pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), 
 
 async fn shut_down(running: &mut RunningRoles) -> Result<(), Failure> {
     let mut failure = Ok(());
-    for stage in 0..running.stops.len() {
-        running.stops[stage].cancel();
+    for stage in 0..running.stage_stop_tokens.len() {
+        running.stage_stop_tokens[stage].cancel();
         while running.remaining_in_stage(stage) > 0 {
             let ended = running.next_exit().await;
             failure = failure.and(ended.outcome);
@@ -159,7 +161,7 @@ async fn shut_down(running: &mut RunningRoles) -> Result<(), Failure> {
     failure
 }
 
-async fn all_ready(probes: &[Probe]) {
+async fn wait_until_all_ready(probes: &[Probe]) {
     let mut next_warning = tokio::time::Instant::now() + NOT_READY_WARN_INTERVAL;
     loop {
         let waiting = probes

@@ -84,7 +84,8 @@ impl<'w> FormatFields<'w> for EscapedFields {
     }
 }
 
-/// Maps a name that log filters may use to the crates that were split out of it.
+/// Maps a crate name that may appear in a log filter to the log targets (crates or modules) that
+/// now contain its code.
 const PARTS: &[(&str, &[&str])] = &[
     ("history", &["queue_node::history_service"]),
     ("history_service", &["queue_node::history_service"]),
@@ -95,8 +96,8 @@ const PARTS: &[(&str, &[&str])] = &[
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];
 
-/// Extends each directive to the crates split out of the crate it names. Explicit directives come
-/// later and take precedence.
+/// Expands each log filter directive to the log targets that `PARTS` lists for its crate name.
+/// Explicit directives come later and take precedence.
 fn with_parts(filter: &str) -> String {
     let mut all: Vec<String> = Vec::new();
     for directive in filter.split(',') {
@@ -161,7 +162,8 @@ fn start_at_zero(counters: &[Metric]) {
                     metrics::counter!(name, labels).increment(0);
                 }
             }
-            // The metric table does not list which label combinations occur.
+            // Counters with several labels are skipped, because the metric table does not list
+            // which label combinations occur.
             _ => {}
         }
     }
@@ -259,7 +261,7 @@ mod tests {
             filter("info, delivery=debug"),
             "lease=debug,net::http=debug,info, delivery=debug"
         );
-        // The last directive wins.
+        // An explicit `lease=warn` comes after the expanded `lease=debug`, so it takes precedence.
         assert_eq!(
             filter("delivery=debug,lease=warn"),
             "lease=debug,net::http=debug,delivery=debug,lease=warn"

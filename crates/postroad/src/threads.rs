@@ -4,9 +4,9 @@ use std::num::NonZeroUsize;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
-/// CPU cores per runtime worker thread on a queue node. Its tasks only move frames, while the log
-/// and the state store have dedicated threads. An extra worker is woken for each burst of frames
-/// and rarely finds work.
+/// CPU cores per runtime worker thread on a queue node. Its async tasks only move network frames,
+/// while the log and the state store have dedicated threads. An extra worker is woken for each
+/// burst of traffic and rarely finds work.
 const QUEUE_CORES_PER_THREAD: usize = 4;
 
 /// Builds the runtime with one worker thread per core, or fewer for a queue node.

@@ -11,16 +11,16 @@ use rpc::client::{ClientConfig, LocalNodes};
 use rpc::{NodeTls, QueueClient};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::init::from_settings::Generated;
-use crate::declared::CatalogReceiver;
+use crate::admin::init::from_settings::GeneratedConfig;
+use crate::config_watch::CatalogReceiver;
 use crate::failure::Failure;
 use crate::first_start::{self, DataDir, Node};
-use crate::retry::{ProcessSettings, QueueConfigSource};
+use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
-use crate::{console_command, declared, health, settings, shutdown, telemetry};
+use crate::{config_watch, console_command, health, settings, shutdown, telemetry};
 
-/// Log segment size. It is smaller than in a cluster, because a laptop's disk is shared with other
-/// uses.
+/// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
+/// disk is shared with other uses.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// How long to wait for a queue leader before accepting connections anyway. Telling clients to
 /// retry is better than not responding.
@@ -28,7 +28,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for a queue leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The roles of one process, ready to be given to [`shutdown::run`].
+/// The started edge, delivery and queue roles of one process, ready to be passed to
+/// [`shutdown::run`].
 pub struct Relay {
     /// The roles, grouped into stages in shutdown order.
     pub stages: Vec<Vec<Role>>,
@@ -36,13 +37,13 @@ pub struct Relay {
     pub addresses: Vec<SocketAddr>,
     /// The queue clients of the edge and the delivery node.
     pub clients: [QueueClient; 2],
-    /// Holds the lock on the data directory.
-    pub opened: DataDir,
+    /// The open data directory, which stays locked while this value lives.
+    pub data_dir: DataDir,
     /// The address that serves health checks and metrics.
-    admin: Option<SocketAddr>,
-    declared: CatalogReceiver,
+    admin_address: Option<SocketAddr>,
+    catalog: CatalogReceiver,
     resolver: dns::Resolver,
-    local: LocalNodes,
+    local_nodes: LocalNodes,
 }
 
 /// Settings that no flag or resource can express.
@@ -57,29 +58,29 @@ pub struct Overrides {
 
 /// Runs all roles until a signal arrives.
 pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
-    let mut opened = None;
-    if let Some(generated) = Generated::new(&settings)? {
+    let mut data_dir = None;
+    if let Some(generated) = GeneratedConfig::new(&settings)? {
         // Lock first, so that a second `up` cannot change the resources of one that is running.
-        opened = Some(first_start::open(&settings.data, settings.replicas)?);
+        data_dir = Some(first_start::open(&settings.data, settings.replicas)?);
         settings.files = Some(generated.write(&settings.data)?);
     }
-    let open = || opened.map_or_else(|| first_start::open(&settings.data, settings.replicas), Ok);
+    let open = || data_dir.map_or_else(|| first_start::open(&settings.data, settings.replicas), Ok);
     let overrides = Overrides {
         resolver: None,
         edges: |config| vec![config],
         delivery: |_| {},
     };
     let relay = start(&settings, open, overrides).await?;
-    let connect = || client(&relay.opened, rpc::Role::Admin, &relay.local);
+    let connect = || client(&relay.data_dir, rpc::Role::Admin, &relay.local_nodes);
     let (files, resolver) = (settings.files.clone(), relay.resolver.clone());
     let console = console_command::start_for_up(&settings.web, connect, files, resolver).await?;
     let announce = || {
         println!(
             "postroad accepts {} on {}; health and metrics: {}; data: {}; stop: Ctrl-C",
-            accepted_mail(&relay.declared),
+            describe_accepted_mail(&relay.catalog),
             format_addresses(&relay.addresses),
             relay
-                .admin
+                .admin_address
                 .map_or("off".into(), |address| format!("http://{address}")),
             settings.data.display(),
         );
@@ -101,26 +102,26 @@ pub async fn start(
     let stop_watching = CancellationToken::new();
     // Report errors in the resource directory before doing anything else.
     let files = match &settings.files {
-        Some(dir) => Some((dir, declared::watch_files(dir, &stop_watching).await?)),
+        Some(dir) => Some((dir, config_watch::watch_files(dir, &stop_watching).await?)),
         None => None,
     };
     let hostname = role::process_name(settings.mail.hostname.as_deref())?;
-    let opened = open()?;
-    opened.spawn_certificate_renewal();
+    let data_dir = open()?;
+    data_dir.spawn_certificate_renewal();
     // Generating a certificate can take seconds. Do it before the queue answers commands.
     let (listen, tls, keep) = (
         settings.listen.clone(),
         settings.tls.clone(),
-        opened.tls_dir(),
+        data_dir.tls_dir(),
     );
     let mut config = role::edge_config("up", hostname.clone(), listen, tls, Some(&keep))?;
 
     let local = LocalNodes::default();
     let mut queues = Vec::new();
-    for node in &opened.installation.nodes {
-        let config = queue_config(settings, &opened, node, &local)?;
+    for node in &data_dir.installation.nodes {
+        let config = queue_config(settings, &data_dir, node, &local)?;
         let times = match &files {
-            Some((_, files)) => QueueConfigSource::Files(files.declared.clone()),
+            Some((_, files)) => QueueConfigSource::Files(files.catalog.clone()),
             None => QueueConfigSource::Queue,
         };
         let process = ProcessSettings {
@@ -134,27 +135,30 @@ pub async fn start(
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;
-    let queue = client(&opened, rpc::Role::Edge, &local)?;
+    let queue = client(&data_dir, rpc::Role::Edge, &local)?;
     let at_edge = match &files {
         Some((dir, files)) => {
             let role = rpc::Role::Edge;
-            declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
+            config_watch::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching)
+                .await
         }
-        None => declared::follow_queue(&queue, None, None, rpc::Role::Edge, &stop_watching),
+        None => {
+            config_watch::watch_queue_config(&queue, None, None, rpc::Role::Edge, &stop_watching)
+        }
     };
     let resolver = match overrides.resolver {
         Some(resolver) => resolver,
-        None => role::resolver(&settings.resolver.name_servers, &at_edge.declared)?,
+        None => role::resolver(&settings.resolver.name_servers, &at_edge.catalog)?,
     };
     config.resolver = resolver.clone();
     let (mut edges, mut addresses) = (Vec::new(), Vec::new());
     for config in (overrides.edges)(config) {
-        let (edge, bound) = role::edge(config, queue.clone(), at_edge.declared.clone())?;
+        let (edge, bound) = role::edge(config, queue.clone(), at_edge.catalog.clone())?;
         edges.push(edge);
         addresses.extend(bound);
     }
     let edge_queue = queue;
-    let mut config = delivery::Config::new("up", hostname, opened.delivery_dir());
+    let mut config = delivery::Config::new("up", hostname, data_dir.delivery_dir());
     config.own_addresses = role::own_addresses(&addresses);
     config.own_listen.clone_from(&addresses);
     config.log_addresses = settings.logs.log_addresses;
@@ -163,13 +167,14 @@ pub async fn start(
     config.federated_token_file = settings.resolver.federated_token_file.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
     (overrides.delivery)(&mut config);
-    let queue = client(&opened, rpc::Role::Delivery, &local)?;
-    let (seal, role) = (Some(opened.seal_dir()), rpc::Role::Delivery);
+    let queue = client(&data_dir, rpc::Role::Delivery, &local)?;
+    let (seal, role) = (Some(data_dir.seal_dir()), rpc::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
-            declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
+            config_watch::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching)
+                .await
         }
-        None => declared::follow_queue(&queue, None, seal, role, &stop_watching),
+        None => config_watch::watch_queue_config(&queue, None, seal, role, &stop_watching),
     };
     let delivery = role::delivery(config, queue.clone(), resolver.clone(), followed);
 
@@ -180,18 +185,18 @@ pub async fn start(
         stages,
         addresses,
         clients: [edge_queue, queue],
-        opened,
-        admin,
-        declared: at_edge.declared,
+        data_dir,
+        admin_address: admin,
+        catalog: at_edge.catalog,
         resolver,
-        local,
+        local_nodes: local,
     })
 }
 
-fn accepted_mail(declared: &CatalogReceiver) -> String {
+fn describe_accepted_mail(declared: &CatalogReceiver) -> String {
     match declared.borrow().as_ref() {
         Some(catalog) if !catalog.relays_nothing() => {
-            let (inbound, networks) = catalog.counts();
+            let (inbound, networks) = catalog.domain_and_network_counts();
             let accounts = catalog.accounts().count();
             format!("mail to {inbound} domain(s), and from {networks} network(s) and {accounts} account(s)")
         }
@@ -215,22 +220,27 @@ fn format_addresses(addresses: &[SocketAddr]) -> String {
     texts.join(", ")
 }
 
-fn load_tls(opened: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
-    let tls = NodeTls::load(&opened.pki_dir(name)).map_err(Failure::failed)?;
+fn load_tls(data_dir: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
+    let tls = NodeTls::load(&data_dir.pki_dir(name)).map_err(Failure::failed)?;
     let tls = Arc::new(tls);
-    tls.follow();
+    tls.spawn_reload_task();
     Ok(tls)
 }
 
 /// Creates a client for the in-process queue, using the certificate of `role`.
 pub fn client(
-    opened: &DataDir,
+    data_dir: &DataDir,
     role: rpc::Role,
     local: &LocalNodes,
 ) -> Result<QueueClient, Failure> {
     let config = ClientConfig {
-        endpoints: opened.installation.nodes.iter().map(Node::client).collect(),
-        tls: load_tls(opened, role.as_str())?,
+        endpoints: data_dir
+            .installation
+            .nodes
+            .iter()
+            .map(Node::client)
+            .collect(),
+        tls: load_tls(data_dir, role.as_str())?,
         name: "up".into(),
     };
     Ok(QueueClient::with_local_nodes(config, local.clone()))
@@ -238,11 +248,11 @@ pub fn client(
 
 fn queue_config(
     settings: &settings::Up,
-    opened: &DataDir,
+    data_dir: &DataDir,
     node: &Node,
     local: &LocalNodes,
 ) -> Result<queue_node::Config, Failure> {
-    let installation = &opened.installation;
+    let installation = &data_dir.installation;
     let initial: BTreeMap<u64, String> = installation
         .nodes
         .iter()
@@ -250,7 +260,7 @@ fn queue_config(
         .collect();
     let on_loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     Ok(queue_node::Config {
-        dir: opened.queue_dir(node.node),
+        dir: data_dir.queue_dir(node.node),
         node: node.node.into(),
         cluster_id: settings::parse(&installation.cluster_id).ok_or_else(|| {
             Failure::Failed(format!(
@@ -267,12 +277,12 @@ fn queue_config(
         initial_cluster: initial,
         initial_state: queue_node::InitialState::New,
         shards: installation.shards,
-        tls: load_tls(opened, &format!("queue-{}", node.node))?,
+        tls: load_tls(data_dir, &format!("queue-{}", node.node))?,
         disk_bytes: role::disk_bytes(&settings.disk),
         disk_bytes_per_second: role::disk_bytes_per_second(&settings.disk),
         segment_bytes: role::segment_bytes(&settings.disk, SEGMENT_BYTES),
         retention: role::retention(&settings.disk),
-        retry: tokio::sync::watch::channel(queue::retry::Policy::default()).1,
+        retry: tokio::sync::watch::channel(queue::retry::RetryPolicy::default()).1,
         history: queue_node::HistoryConfig::default(),
         report_settings: tokio::sync::watch::channel(None).1,
         zone: String::new(),

@@ -8,7 +8,7 @@ mod accounts;
 mod backup;
 #[path = "up/catch.rs"]
 mod catch;
-// A static program ignores LD_PRELOAD.
+// The clock tests need LD_PRELOAD, which a statically linked program ignores.
 #[cfg(all(target_os = "linux", not(target_feature = "crt-static")))]
 #[path = "up/clock.rs"]
 mod clock;
@@ -44,9 +44,10 @@ mod verified;
 mod version_4;
 mod world;
 
-use world::{Sink, TestEnv, without_trace};
+use world::{MockSmtpServer, TestEnv, without_trace};
 
-/// Lines that a careless relay changes, in a file with LF line ends.
+/// A test message with LF line endings and content that a faulty relay might alter: folding,
+/// leading dots, trailing spaces and 8-bit bytes.
 const MESSAGE: &[u8] =
     b"Subject: bytes\nX-Folded: a\n\tb\n\n.\n..\n.dot\n trailing  \n\ngr\xc3\xbc\xc3\x9fe\n";
 
@@ -57,22 +58,22 @@ fn with_crlf(text: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the JSON output of `queue list`.
-fn list(place: &TestEnv, more: &[&str]) -> serde_json::Value {
+fn queue_list_json(env: &TestEnv, more: &[&str]) -> serde_json::Value {
     let all = [&["queue", "list", "-o", "json"][..], more].concat();
-    let out = place.run(&all);
+    let out = env.run(&all);
     assert!(out.status.success());
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
-/// Asserts that `more` is set only if a matching item was omitted. The queue must hold exactly one
-/// message.
-fn assert_more_flag(place: &TestEnv) {
-    let all = list(place, &["--limit", "1"]);
+/// Asserts that the `more` field of `queue list` is true only if a matching item was omitted. The
+/// queue must hold exactly one message.
+fn assert_more_flag(env: &TestEnv) {
+    let all = queue_list_json(env, &["--limit", "1"]);
     assert_eq!(all["more"], false);
     let id = all["items"][0]["message"].as_str().unwrap();
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
     for (limit, shown, more) in [("1", 1, false), ("0", 0, true)] {
-        let found = list(place, &["--limit", limit, id, unknown]);
+        let found = queue_list_json(env, &["--limit", limit, id, unknown]);
         assert_eq!(found["items"].as_array().unwrap().len(), shown);
         assert_eq!(found["more"], more, "--limit {limit}");
     }
@@ -80,21 +81,21 @@ fn assert_more_flag(place: &TestEnv) {
 
 #[test]
 fn message_arrives_unchanged_and_shutdown_is_graceful() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    let up = place.up(&[]);
-    place.send(MESSAGE);
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    let up = env.up(&[]);
+    env.send(MESSAGE);
     assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
 
-    assert!(place.get("/readyz").starts_with("HTTP/1.1 200"));
+    assert!(env.http_get("/readyz").starts_with("HTTP/1.1 200"));
     for metric in [
         "postroad_accepted_messages_total{outcome=\"queued\"} 1",
         "postroad_node_certificate_expiry_timestamp_seconds{certificate=\"ca\"}",
     ] {
-        assert!(place.get("/metrics").contains(metric), "{metric}");
+        assert!(env.http_get("/metrics").contains(metric), "{metric}");
     }
     let status = || {
-        let out = place.run(&["status", "-o", "json"]);
+        let out = env.run(&["status", "-o", "json"]);
         assert!(out.status.success());
         serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()
     };
@@ -113,18 +114,18 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
 
     assert!(up.stop().success());
     // The exit code tells scripts that the relay is not running.
-    assert_eq!(place.run(&["status"]).status.code(), Some(3));
+    assert_eq!(env.run(&["status"]).status.code(), Some(3));
 }
 
 #[test]
 fn queued_mail_is_delivered_once_after_kill_and_restart() {
     // The port is reserved, but nothing listens on it yet.
     let port = free_port::free_port().unwrap();
-    let place = TestEnv::new(port);
-    let up = place.up(&["--replicas", "3"]);
-    place.send(MESSAGE);
+    let env = TestEnv::new(port);
+    let up = env.up(&["--replicas", "3"]);
+    env.send(MESSAGE);
     let waits = |state: &str| {
-        let out = place.run(&["queue", "summary", "-o", "json"]);
+        let out = env.run(&["queue", "summary", "-o", "json"]);
         let summary: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
         summary[state].as_u64().unwrap()
     };
@@ -132,7 +133,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let counted = || {
-        let all = place.get("/metrics");
+        let all = env.http_get("/metrics");
         let lines = all.lines();
         let of_groups = lines.filter(|line| line.starts_with("postroad_queue_messages_count{"));
         let counts = of_groups.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
@@ -142,15 +143,16 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     while counted() != 1.0 {
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert_more_flag(&place);
-    let refused = place.run(&["queue", "drop", "--all"]);
+    assert_more_flag(&env);
+    let refused = env.run(&["queue", "drop", "--all"]);
     assert_eq!(refused.status.code(), Some(2), "nobody said --yes");
     up.kill();
 
-    let sink = Sink::on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
-    let up = place.up(&[]);
+    let sink =
+        MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
+    let up = env.up(&[]);
     assert_eq!(waits("messages"), 1);
-    assert!(place.run(&["queue", "retry", "--all"]).status.success());
+    assert!(env.run(&["queue", "retry", "--all"]).status.success());
     assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
     while waits("messages") > 0 {
         std::thread::sleep(Duration::from_millis(50));
@@ -181,10 +183,10 @@ fn start_rejecting_server(line: &'static str) -> u16 {
 
 #[test]
 fn mail_waits_when_a_next_hop_refuses_the_relay_and_the_list_says_why() {
-    let place = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
-    let up = place.up(&[]);
-    place.send(b"Subject: password\n\nNo umlaut.\n");
-    let listed = || String::from_utf8(place.run(&["queue", "list"]).stdout).unwrap();
+    let env = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
+    let up = env.up(&[]);
+    env.send(b"Subject: password\n\nNo umlaut.\n");
+    let listed = || String::from_utf8(env.run(&["queue", "list"]).stdout).unwrap();
     let until = Instant::now() + Duration::from_secs(60);
     while !listed().contains("530 5.7.0 Authentication required") {
         assert!(Instant::now() < until, "{}", listed());
@@ -192,6 +194,6 @@ fn mail_waits_when_a_next_hop_refuses_the_relay_and_the_list_says_why() {
     }
     assert!(listed().contains("b@example.com"));
     let counted = "postroad_setup_refusals_total{code=\"530\"} 1";
-    assert!(place.get("/metrics").contains(counted));
+    assert!(env.http_get("/metrics").contains(counted));
     assert!(up.stop().success());
 }

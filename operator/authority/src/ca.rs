@@ -50,15 +50,15 @@ pub enum ImportError {
         /// The parser's error.
         error: keys::KeyError,
     },
-    /// The key in this entry has an unsupported type or size.
+    /// The key in the named Secret entry has an unsupported type or size.
     #[error("{0} cannot sign; use ECDSA, Ed25519, or RSA with at least 2048 bits")]
     UnsupportedKey(&'static str),
     /// No certificate in the chain matches the key.
     #[error("{key} belongs to no certificate in {chain}; store the CA's own key")]
     KeyMismatch {
-        /// The key's entry.
+        /// The name of the Secret entry that holds the key.
         key: &'static str,
-        /// The chain's entry.
+        /// The name of the Secret entry that holds the certificate chain.
         chain: &'static str,
     },
     /// The certificate with this subject is not a CA.
@@ -125,7 +125,7 @@ impl Ca {
                 error,
             })?
             .pem();
-        // The library's own message might quote the key.
+        // Discard rcgen's error, because its message might quote the private key.
         let public = KeyPair::from_pem(&key)
             .map_err(|_| ImportError::UnsupportedKey(key_name))?
             .subject_public_key_info();
@@ -182,7 +182,7 @@ impl Ca {
     }
 }
 
-/// Signs a leaf and verifies it as a node would.
+/// Checks that `ca` is usable by signing a test leaf certificate and verifying it as a node would.
 fn verify_can_sign(
     ca: &CertificateAndKey,
     now: SystemTime,

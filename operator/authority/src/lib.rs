@@ -20,5 +20,7 @@ mod tests;
 
 pub use ca::{Ca, ImportError, SecretData, first_certificate};
 pub use loaded::{CertFingerprint, LoadedCerts, QueryError};
-pub use rotation::{Leaf, Node, NodeReport, Obstacle, Source, Step, decide};
+pub use rotation::{
+    CaSource, Leaf, Node, NodeReport, RotationBlocker, RotationStep, next_rotation_step,
+};
 pub use state::{CaState, Phase};

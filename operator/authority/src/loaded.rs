@@ -19,14 +19,14 @@ use tokio_util::task::AbortOnDropHandle;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a metrics response, in bytes. It bounds the operator's memory, whatever responds
 /// at a pod's address.
-const PAGE_BYTES_MAX: usize = 4 << 20;
+const METRICS_BYTES_MAX: usize = 4 << 20;
 
 /// Identifies a leaf certificate or CA bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertFingerprint {
     /// Expiry of the first certificate, seconds since the Unix epoch.
     pub not_after: i64,
-    /// See [`short_hash`]. Older versions do not report it.
+    /// The [`short_hash`] of the certificate or bundle. Older node versions do not report it.
     pub hash: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ pub enum QueryError {
     #[error("{0}: {1}")]
     Request(SocketAddr, Box<dyn Error + Send + Sync>),
     /// The response was truncated or too large.
-    #[error("the answer of {0} broke off or exceeds {PAGE_BYTES_MAX} octets")]
+    #[error("the answer of {0} broke off or exceeds {METRICS_BYTES_MAX} octets")]
     Body(SocketAddr),
     /// The response has no certificate metrics.
     #[error("{0} serves no metrics of certificates")]
@@ -92,15 +92,15 @@ impl LoadedCerts {
                 .find_map(|line| line.strip_prefix(series.as_str()))?;
             text.parse::<f64>().ok()
         };
-        let mark = |which: &str| {
+        let fingerprint = |which: &str| {
             Some(CertFingerprint {
                 not_after: value("expiry_timestamp_seconds", which)? as i64,
                 hash: value("hash", which).map(|hash| hash as u64),
             })
         };
         Some(LoadedCerts {
-            bundle: mark("ca")?,
-            leaf: mark("node")?,
+            bundle: fingerprint("ca")?,
+            leaf: fingerprint("node")?,
         })
     }
 }
@@ -122,7 +122,7 @@ async fn fetch(address: SocketAddr) -> Result<Bytes, QueryError> {
         .send_request(request)
         .await
         .map_err(|error| failed(error.into()))?;
-    let page = Limited::new(response.into_body(), PAGE_BYTES_MAX)
+    let page = Limited::new(response.into_body(), METRICS_BYTES_MAX)
         .collect()
         .await;
     let page = page.map_err(|_| QueryError::Body(address))?;

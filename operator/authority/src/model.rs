@@ -9,7 +9,8 @@ use std::collections::HashSet;
 use rpc::pki::short_hash;
 
 use crate::{
-    Ca, CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Phase, Source, Step, decide,
+    Ca, CaSource, CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Phase,
+    RotationStep, next_rotation_step,
 };
 
 /// Builds a model CA. Certificates are modeled as one letter: that of the CA, or of a leaf's
@@ -19,11 +20,11 @@ fn ca(letter: &str) -> Ca {
         certificate: letter.into(),
         key: String::new(),
         not_before: 0,
-        not_after: mark(letter, true).not_after,
+        not_after: fingerprint(letter, true).not_after,
     }
 }
 
-fn mark(text: &str, with_hash: bool) -> CertFingerprint {
+fn fingerprint(text: &str, with_hash: bool) -> CertFingerprint {
     CertFingerprint {
         not_after: text.as_bytes()[0].into(),
         hash: with_hash.then(|| short_hash(text.as_bytes())),
@@ -31,7 +32,7 @@ fn mark(text: &str, with_hash: bool) -> CertFingerprint {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Files {
+struct CertFiles {
     bundle: String,
     leaf: String,
 }
@@ -41,13 +42,13 @@ struct Pod {
     reports_hashes: bool,
     secret: String,
     /// The files mounted in the pod. `None` if the pod is not scheduled.
-    volume: Option<Files>,
+    volume: Option<CertFiles>,
     /// The files that the process has loaded. `None` if the process is down.
-    memory: Option<Files>,
+    loaded: Option<CertFiles>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct World {
+struct ModelState {
     state: CaState,
     bundle: String,
     pods: [Pod; 2],
@@ -56,19 +57,19 @@ struct World {
 /// An injected bug: returns whether the operator ignores a node in a given phase.
 type IgnoresNode = fn(&Phase, &NodeReport) -> bool;
 
-impl World {
+impl ModelState {
     fn observe(&self, pod: &Pod) -> Node {
-        let answer = match (&pod.volume, &pod.memory) {
+        let answer = match (&pod.volume, &pod.loaded) {
             (None, _) => NodeReport::Unscheduled,
             (_, None) => NodeReport::Silent(String::new()),
             (_, Some(files)) => NodeReport::Loaded(LoadedCerts {
-                bundle: mark(&files.bundle, pod.reports_hashes),
-                leaf: mark(&files.leaf, pod.reports_hashes),
+                bundle: fingerprint(&files.bundle, pod.reports_hashes),
+                leaf: fingerprint(&files.leaf, pod.reports_hashes),
             }),
         };
         let leaf = Leaf {
-            mark: mark(&pod.secret, true),
-            by_signer: pod.secret == self.state.signer.certificate,
+            fingerprint: fingerprint(&pod.secret, true),
+            signed_by_current_ca: pod.secret == self.state.signer.certificate,
         };
         Node {
             name: String::new(),
@@ -78,7 +79,7 @@ impl World {
     }
 
     /// Applies the operator's next write, if any.
-    fn reconcile(&self, ignores_node: IgnoresNode) -> World {
+    fn reconcile(&self, ignores_node: IgnoresNode) -> ModelState {
         let mut next = self.clone();
         next.bundle = self.state.bundle();
         if next != *self {
@@ -94,23 +95,23 @@ impl World {
         } else {
             "C"
         };
-        match decide(&self.state, &Source::Generated, Some(request), &nodes, 0) {
-            Step::Generate => next.state = self.state.begin(ca(request), Some(request)),
-            Step::Advance => next.state = self.state.advance(),
-            Step::Import(_) | Step::Rest | Step::Wait(_) => {}
+        match next_rotation_step(&self.state, &CaSource::Generated, Some(request), &nodes, 0) {
+            RotationStep::Generate => next.state = self.state.begin(ca(request), Some(request)),
+            RotationStep::Advance => next.state = self.state.advance(),
+            RotationStep::Import(_) | RotationStep::Rest | RotationStep::Wait(_) => {}
         }
         next
     }
 
-    /// Applies an event to a pod. The first [`PROGRESS`] events are normal progress, and the rest
-    /// are faults.
-    fn apply_event(&self, pod: usize, event: usize) -> World {
+    /// Applies an event to a pod. The first [`PROGRESS_EVENT_COUNT`] events are normal progress,
+    /// and the rest are faults.
+    fn apply_event(&self, pod: usize, event: usize) -> ModelState {
         let mut next = self.clone();
         let pod = &mut next.pods[pod];
         match (event, pod.volume.as_mut()) {
             (0, _) => pod.secret.clone_from(&self.state.signer.certificate),
             (1, None) => {
-                pod.volume = Some(Files {
+                pod.volume = Some(CertFiles {
                     bundle: self.bundle.clone(),
                     leaf: pod.secret.clone(),
                 })
@@ -118,32 +119,32 @@ impl World {
             // The kubelet learns of the ConfigMap and of the Secret separately.
             (1, Some(volume)) => volume.bundle.clone_from(&self.bundle),
             (2, Some(volume)) => volume.leaf.clone_from(&pod.secret),
-            (3, Some(volume)) => pod.memory = Some(volume.clone()),
-            (4, _) => pod.memory = None,
-            (5, _) => (pod.volume, pod.memory) = (None, None),
+            (3, Some(volume)) => pod.loaded = Some(volume.clone()),
+            (4, _) => pod.loaded = None,
+            (5, _) => (pod.volume, pod.loaded) = (None, None),
             _ => {}
         }
         next
     }
 
     fn all_trust_each_other(&self) -> bool {
-        let operator = Files {
+        let operator = CertFiles {
             bundle: self.state.pair().certificate,
             leaf: self.state.signer.certificate.clone(),
         };
-        let running = self.pods.iter().filter_map(|pod| pod.memory.as_ref());
-        let all: Vec<&Files> = running.chain([&operator]).collect();
+        let running = self.pods.iter().filter_map(|pod| pod.loaded.as_ref());
+        let all: Vec<&CertFiles> = running.chain([&operator]).collect();
         all.iter()
             .all(|one| all.iter().all(|other| one.bundle.contains(&other.leaf)))
     }
 }
 
-const PROGRESS: usize = 4;
-const EVENTS: usize = 6;
+const PROGRESS_EVENT_COUNT: usize = 4;
+const EVENT_COUNT: usize = 6;
 
 /// Returns all reachable states, or as an error a state in which some party is not trusted.
-fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
-    let mut open = vec![World {
+fn explore(ignores_node: IgnoresNode) -> Result<HashSet<ModelState>, String> {
+    let mut open = vec![ModelState {
         state: CaState {
             signer: ca("A"),
             phase: Phase::Stable,
@@ -154,17 +155,19 @@ fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
             reports_hashes,
             secret: "A".into(),
             volume: None,
-            memory: None,
+            loaded: None,
         }),
     }];
     let mut seen = HashSet::new();
-    while let Some(world) = open.pop() {
-        if !world.all_trust_each_other() {
-            return Err(format!("{world:#?}"));
+    while let Some(model) = open.pop() {
+        if !model.all_trust_each_other() {
+            return Err(format!("{model:#?}"));
         }
-        if seen.insert(world.clone()) {
-            open.push(world.reconcile(ignores_node));
-            open.extend((0..2 * EVENTS).map(|n| world.apply_event(n / EVENTS, n % EVENTS)));
+        if seen.insert(model.clone()) {
+            open.push(model.reconcile(ignores_node));
+            open.extend(
+                (0..2 * EVENT_COUNT).map(|n| model.apply_event(n / EVENT_COUNT, n % EVENT_COUNT)),
+            );
         }
     }
     Ok(seen)
@@ -173,11 +176,11 @@ fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
 #[test]
 fn rotation_preserves_trust_and_always_completes() {
     for mut world in explore(|_, _| false).unwrap_or_else(|world| panic!("{world}")) {
-        // Two rotations take twelve writes.
+        // Two rotations take twelve operator writes, so 14 fault-free rounds must complete both.
         for _ in 0..14 {
             world = world.reconcile(|_, _| false);
-            for n in 0..2 * PROGRESS {
-                world = world.apply_event(n / PROGRESS, n % PROGRESS);
+            for n in 0..2 * PROGRESS_EVENT_COUNT {
+                world = world.apply_event(n / PROGRESS_EVENT_COUNT, n % PROGRESS_EVENT_COUNT);
             }
         }
         assert_eq!(

@@ -15,7 +15,7 @@ use crate::state::{CaState, Phase};
 
 /// The configured source of the relay's CA.
 #[derive(Clone, Debug)]
-pub enum Source {
+pub enum CaSource {
     /// The operator generates the CA.
     Generated,
     /// The user provides this CA.
@@ -28,9 +28,9 @@ pub enum Source {
 #[derive(Clone, Copy, Debug)]
 pub struct Leaf {
     /// The fingerprint that the node reports once it has loaded the certificate.
-    pub mark: CertFingerprint,
+    pub fingerprint: CertFingerprint,
     /// Whether [`CaState::signer`] signed the certificate.
-    pub by_signer: bool,
+    pub signed_by_current_ca: bool,
 }
 
 /// The result of asking a node which certificates it has loaded.
@@ -58,7 +58,7 @@ pub struct Node {
 
 /// The reason why a node blocks a rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum RotationBlocker {
     /// The new CA has not signed a leaf for the node yet.
     NotIssued,
     /// The node still uses older files.
@@ -69,13 +69,15 @@ pub enum Obstacle {
     Ambiguous,
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for RotationBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Obstacle::NotIssued => f.write_str("has no certificate of the new CA yet"),
-            Obstacle::NotLoaded => f.write_str("has not loaded its new files yet"),
-            Obstacle::Silent(reason) => write!(f, "does not report its certificates ({reason})"),
-            Obstacle::Ambiguous => {
+            RotationBlocker::NotIssued => f.write_str("has no certificate of the new CA yet"),
+            RotationBlocker::NotLoaded => f.write_str("has not loaded its new files yet"),
+            RotationBlocker::Silent(reason) => {
+                write!(f, "does not report its certificates ({reason})")
+            }
+            RotationBlocker::Ambiguous => {
                 f.write_str("needs a newer image to tell apart two CAs with the same expiry")
             }
         }
@@ -84,29 +86,29 @@ impl fmt::Display for Obstacle {
 
 /// The next action in a CA rotation.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RotationStep {
     /// No action is needed.
     Rest,
-    /// Generate a CA and store [`CaState::begin`].
+    /// Generate a new CA and start a rotation to it by storing the result of [`CaState::begin`].
     Generate,
-    /// Store [`CaState::begin`] with this CA.
+    /// Start a rotation to this imported CA by storing the result of [`CaState::begin`].
     Import(Ca),
-    /// Store [`CaState::advance`].
+    /// Move to the next rotation phase by storing the result of [`CaState::advance`].
     Advance,
-    /// Wait for these nodes.
-    Wait(Vec<(String, Obstacle)>),
+    /// Wait for these nodes, each given by its pod name and the reason it blocks the rotation.
+    Wait(Vec<(String, RotationBlocker)>),
 }
 
 /// Returns the next rotation step. [`CaState::bundle`] must be published before `nodes` are listed.
 /// `nodes` matter only during a rotation. Each new value of `request` triggers one rotation. `now`
 /// is in seconds since the Unix epoch.
-pub fn decide(
+pub fn next_rotation_step(
     state: &CaState,
-    source: &Source,
+    source: &CaSource,
     request: Option<&str>,
     nodes: &[Node],
     now: i64,
-) -> Step {
+) -> RotationStep {
     if state.phase != Phase::Stable {
         let bundle = short_hash(state.bundle().as_bytes());
         let blocked = nodes
@@ -114,41 +116,46 @@ pub fn decide(
             .filter_map(|node| Some((node.name.clone(), obstacle(state, bundle, node)?)));
         let blocked: Vec<_> = blocked.collect();
         return if blocked.is_empty() {
-            Step::Advance
+            RotationStep::Advance
         } else {
-            Step::Wait(blocked)
+            RotationStep::Wait(blocked)
         };
     }
     let signer = &state.signer;
     let requested = request.is_some() && request != state.request.as_deref();
     match source {
-        Source::Imported(ca) if ca.certificate != signer.certificate => Step::Import(ca.clone()),
-        Source::Generated if requested || signer.is_imported() || now >= signer.renew_at() => {
-            Step::Generate
+        CaSource::Imported(ca) if ca.certificate != signer.certificate => {
+            RotationStep::Import(ca.clone())
         }
-        _ => Step::Rest,
+        CaSource::Generated if requested || signer.is_imported() || now >= signer.renew_at() => {
+            RotationStep::Generate
+        }
+        _ => RotationStep::Rest,
     }
 }
 
-fn obstacle(state: &CaState, bundle: u64, node: &Node) -> Option<Obstacle> {
-    let issued = node.leaf.filter(|leaf| leaf.by_signer);
+fn obstacle(state: &CaState, bundle: u64, node: &Node) -> Option<RotationBlocker> {
+    let issued = node.leaf.filter(|leaf| leaf.signed_by_current_ca);
     if matches!(state.phase, Phase::Reissuing(_)) && issued.is_none() {
-        return Some(Obstacle::NotIssued);
+        return Some(RotationBlocker::NotIssued);
     }
     let loaded = match &node.report {
         NodeReport::Unscheduled => return None,
-        NodeReport::Silent(reason) => return Some(Obstacle::Silent(reason.clone())),
+        NodeReport::Silent(reason) => return Some(RotationBlocker::Silent(reason.clone())),
         NodeReport::Loaded(loaded) => loaded,
     };
     let acknowledged = match (&state.phase, loaded.bundle.hash) {
-        (Phase::Reissuing(_), _) => issued.is_some_and(|leaf| loaded.leaf.confirms(leaf.mark)),
+        (Phase::Reissuing(_), _) => {
+            issued.is_some_and(|leaf| loaded.leaf.confirms(leaf.fingerprint))
+        }
         (_, Some(hash)) => hash == bundle,
         (Phase::Distributing(next), None) if next.not_after == state.signer.not_after => {
-            return Some(Obstacle::Ambiguous);
+            return Some(RotationBlocker::Ambiguous);
         }
         (Phase::Distributing(next), None) => loaded.bundle.not_after == next.not_after,
-        // Older versions cannot report that the previous CA is gone. No connection depends on that.
+        // Older node versions cannot report that the previous CA left their bundle. Treat them as
+        // done, since no connection depends on the removal.
         (Phase::Retiring | Phase::Stable, None) => true,
     };
-    (!acknowledged).then_some(Obstacle::NotLoaded)
+    (!acknowledged).then_some(RotationBlocker::NotLoaded)
 }

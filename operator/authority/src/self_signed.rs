@@ -7,7 +7,8 @@ use rcgen::{
 };
 use rpc::pki::{CertificateAndKey, PkiError};
 
-/// Ten years, because clients that trust the certificate need a new copy whenever it changes.
+/// Validity of the self-signed certificate: ten years, because clients that trust it need a new
+/// copy whenever it changes.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// Validity starts a day early to allow for clock skew on clients.
 const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
@@ -19,7 +20,7 @@ const RENEW_BEFORE_SECONDS: i64 = 90 * 24 * 60 * 60;
 /// are concatenated in that order. An edge that supports only one pair uses the first.
 pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, PkiError> {
     let mut params = CertificateParams::new(names)?;
-    // A host name may be too long for a common name.
+    // Use a fixed common name, because a host name may be too long for that attribute.
     params
         .distinguished_name
         .push(DnType::CommonName, "Postroad self-signed certificate");
@@ -29,7 +30,8 @@ pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, 
     params.not_after = (now + VALIDITY).into();
     let ecdsa_key = KeyPair::generate()?;
     let ecdsa = params.self_signed(&ecdsa_key)?;
-    // Clients look up trusted certificates by subject, so the two must differ.
+    // Clients look up trusted certificates by subject, so the RSA certificate needs a different
+    // subject from the ECDSA one.
     params
         .distinguished_name
         .push(DnType::OrganizationalUnitName, "RSA");

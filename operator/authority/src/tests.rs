@@ -15,11 +15,11 @@ const CLUSTER: &str = "postroad.mail";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns a 90-day CA that was generated `age` days ago.
-fn generated(age: u32) -> Ca {
+fn generate_ca(age: u32) -> Ca {
     Ca::generate(CLUSTER, SystemTime::now() - DAY * age, DAY * 90).unwrap()
 }
 
-fn stable(signer: Ca) -> CaState {
+fn stable_state(signer: Ca) -> CaState {
     CaState {
         signer,
         phase: Phase::Stable,
@@ -27,11 +27,11 @@ fn stable(signer: Ca) -> CaState {
     }
 }
 
-fn leaf_of(ca: &CertificateAndKey) -> CertificateAndKey {
+fn issue_leaf(ca: &CertificateAndKey) -> CertificateAndKey {
     pki::make_leaf(ca, Role::Queue, "1", SystemTime::now(), DAY).unwrap()
 }
 
-fn entries(all: &[(&str, &str)]) -> SecretData {
+fn secret_data(all: &[(&str, &str)]) -> SecretData {
     all.iter()
         .map(|&(name, text)| (name.to_owned(), text.as_bytes().to_vec()))
         .collect()
@@ -39,7 +39,7 @@ fn entries(all: &[(&str, &str)]) -> SecretData {
 
 fn import(certificate: &str, key: &str) -> Result<Ca, crate::ImportError> {
     Ca::import(
-        &entries(&[("ca.crt", certificate), ("ca.key", key)]),
+        &secret_data(&[("ca.crt", certificate), ("ca.key", key)]),
         CLUSTER,
         SystemTime::now(),
     )
@@ -70,9 +70,14 @@ fn root_and_intermediate() -> [CertificateAndKey; 2] {
     ]
 }
 
-/// Returns a node that has loaded these files while its Secret holds `stored`. With `older`, the
-/// node reports no hashes.
-fn node(bundle: &str, leaf: &CertificateAndKey, stored: &CertificateAndKey, older: bool) -> Node {
+/// Returns a node that has loaded `bundle` and `leaf` while its Secret holds `stored`. If
+/// `is_older_version` is set, the node acts like an older version, which reports no hashes.
+fn node_with_loaded_files(
+    bundle: &str,
+    leaf: &CertificateAndKey,
+    stored: &CertificateAndKey,
+    is_older_version: bool,
+) -> Node {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [
         ("ca.crt", bundle),
@@ -85,59 +90,80 @@ fn node(bundle: &str, leaf: &CertificateAndKey, stored: &CertificateAndKey, olde
     let tls = metrics::with_local_recorder(&recorder, || NodeTls::load(dir.path())).unwrap();
     assert_eq!(tls.identity().cluster, CLUSTER);
     let mut loaded = LoadedCerts::parse(&recorder.handle().render()).unwrap();
-    if older {
+    if is_older_version {
         (loaded.bundle.hash, loaded.leaf.hash) = (None, None);
     }
-    let mark = CertFingerprint::from_leaf_pem(stored.certificate.as_bytes()).unwrap();
+    let fingerprint = CertFingerprint::from_leaf_pem(stored.certificate.as_bytes()).unwrap();
     Node {
         name: "pod".into(),
         leaf: Some(Leaf {
-            mark,
-            by_signer: true,
+            fingerprint,
+            signed_by_current_ca: true,
         }),
         report: NodeReport::Loaded(loaded),
     }
 }
 
 /// Round-trips the state through its stored form, then decides the next step.
-fn step(state: &CaState, node: Node) -> Step {
+fn store_and_decide(state: &CaState, node: Node) -> RotationStep {
     let written = state
         .encode()
         .into_iter()
         .filter_map(|(name, text)| Some((name, text?)));
-    let read = CaState::decode(&entries(&written.collect::<Vec<_>>())).unwrap();
+    let read = CaState::decode(&secret_data(&written.collect::<Vec<_>>())).unwrap();
     assert_eq!(read, *state);
-    decide(&read, &Source::Generated, None, &[node], 0)
+    next_rotation_step(&read, &CaSource::Generated, None, &[node], 0)
 }
 
 #[test]
 fn each_step_waits_for_nodes_even_after_ca_expiry() {
     let [_, own] = root_and_intermediate();
-    let wait = Step::Wait(vec![("pod".into(), Obstacle::NotLoaded)]);
-    for next in [generated(0), import(&own.certificate, &own.key).unwrap()] {
-        let before = stable(generated(100));
+    let wait = RotationStep::Wait(vec![("pod".into(), RotationBlocker::NotLoaded)]);
+    for next in [generate_ca(0), import(&own.certificate, &own.key).unwrap()] {
+        let before = stable_state(generate_ca(100));
         let state = before.begin(next, Some("1"));
-        let (old, both) = (leaf_of(&state.pair()), state.bundle());
+        let (old, both) = (issue_leaf(&state.pair()), state.bundle());
         assert_eq!(
             first_certificate(&state.pair().certificate),
             before.bundle().trim()
         );
-        for older in [false, true] {
+        for is_older_version in [false, true] {
             assert_eq!(
-                step(&state, node(&before.bundle(), &old, &old, older)),
+                store_and_decide(
+                    &state,
+                    node_with_loaded_files(&before.bundle(), &old, &old, is_older_version)
+                ),
                 wait
             );
-            assert_eq!(step(&state, node(&both, &old, &old, older)), Step::Advance);
+            assert_eq!(
+                store_and_decide(
+                    &state,
+                    node_with_loaded_files(&both, &old, &old, is_older_version)
+                ),
+                RotationStep::Advance
+            );
         }
         let state = state.advance();
-        let new = leaf_of(&state.pair());
-        assert_eq!(step(&state, node(&both, &old, &new, false)), wait);
-        assert_eq!(step(&state, node(&both, &new, &new, false)), Step::Advance);
-        let state = state.advance();
-        assert_eq!(step(&state, node(&both, &new, &new, false)), wait);
+        let new = issue_leaf(&state.pair());
         assert_eq!(
-            step(&state, node(&state.bundle(), &new, &new, false)),
-            Step::Advance
+            store_and_decide(&state, node_with_loaded_files(&both, &old, &new, false)),
+            wait
+        );
+        assert_eq!(
+            store_and_decide(&state, node_with_loaded_files(&both, &new, &new, false)),
+            RotationStep::Advance
+        );
+        let state = state.advance();
+        assert_eq!(
+            store_and_decide(&state, node_with_loaded_files(&both, &new, &new, false)),
+            wait
+        );
+        assert_eq!(
+            store_and_decide(
+                &state,
+                node_with_loaded_files(&state.bundle(), &new, &new, false)
+            ),
+            RotationStep::Advance
         );
         assert!(verify_leaf(&state.bundle(), &old.certificate, SystemTime::now()).is_err());
     }
@@ -147,46 +173,52 @@ fn each_step_waits_for_nodes_even_after_ca_expiry() {
 fn an_older_node_cannot_acknowledge_a_ca_with_the_same_expiry() {
     let now = SystemTime::now();
     let [first, second] = [(); 2].map(|()| Ca::generate(CLUSTER, now, DAY).unwrap());
-    let before = stable(first);
-    let leaf = leaf_of(&before.pair());
-    let found = step(
+    let before = stable_state(first);
+    let leaf = issue_leaf(&before.pair());
+    let found = store_and_decide(
         &before.begin(second, None),
-        node(&before.bundle(), &leaf, &leaf, true),
+        node_with_loaded_files(&before.bundle(), &leaf, &leaf, true),
     );
-    assert_eq!(found, Step::Wait(vec![("pod".into(), Obstacle::Ambiguous)]));
+    assert_eq!(
+        found,
+        RotationStep::Wait(vec![("pod".into(), RotationBlocker::Ambiguous)])
+    );
 }
 
 #[test]
-fn time_a_new_request_or_another_source_starts_a_rotation() {
-    let mut state = stable(generated(0));
+fn age_new_request_or_source_change_starts_a_rotation() {
+    let mut state = stable_state(generate_ca(0));
     state.request = Some("1".into());
     let with_days_left = |days: i64, request: Option<&str>| {
-        decide(
+        next_rotation_step(
             &state,
-            &Source::Generated,
+            &CaSource::Generated,
             request,
             &[],
             state.signer.not_after - days * 86_400,
         )
     };
-    assert_eq!(with_days_left(31, None), Step::Rest);
-    assert_eq!(with_days_left(31, Some("1")), Step::Rest);
-    assert_eq!(with_days_left(31, Some("2")), Step::Generate);
-    assert_eq!(with_days_left(30, None), Step::Generate);
+    assert_eq!(with_days_left(31, None), RotationStep::Rest);
+    assert_eq!(with_days_left(31, Some("1")), RotationStep::Rest);
+    assert_eq!(with_days_left(31, Some("2")), RotationStep::Generate);
+    assert_eq!(with_days_left(30, None), RotationStep::Generate);
     let [root, _] = root_and_intermediate();
     let own = import(&root.certificate, &root.key).unwrap();
-    let source = Source::Imported(own.clone());
+    let source = CaSource::Imported(own.clone());
     assert_eq!(
-        decide(&state, &source, None, &[], 0),
-        Step::Import(own.clone())
+        next_rotation_step(&state, &source, None, &[], 0),
+        RotationStep::Import(own.clone())
     );
-    let state = stable(own);
-    for kept in [source, Source::Unusable(String::new())] {
-        assert_eq!(decide(&state, &kept, Some("2"), &[], i64::MAX), Step::Rest);
+    let state = stable_state(own);
+    for kept in [source, CaSource::Unusable(String::new())] {
+        assert_eq!(
+            next_rotation_step(&state, &kept, Some("2"), &[], i64::MAX),
+            RotationStep::Rest
+        );
     }
     assert_eq!(
-        decide(&state, &Source::Generated, None, &[], 0),
-        Step::Generate
+        next_rotation_step(&state, &CaSource::Generated, None, &[], 0),
+        RotationStep::Generate
     );
 }
 
@@ -195,7 +227,7 @@ fn importing_a_chain_trusts_only_the_intermediate() {
     let [root, own] = root_and_intermediate();
     let plain = import(&own.certificate, &own.key).unwrap();
     let chain = format!("\u{feff}{}{}", root.certificate, own.certificate).replace('\n', "\r\n");
-    let secret = entries(&[
+    let secret = secret_data(&[
         ("tls.crt", chain.as_str()),
         ("tls.key", own.key.as_str()),
         ("ca.crt", root.certificate.as_str()),
@@ -204,15 +236,23 @@ fn importing_a_chain_trusts_only_the_intermediate() {
         Ca::import(&secret, CLUSTER, SystemTime::now()).unwrap(),
         plain
     );
-    let stranger = leaf_of(&stable(import(&root.certificate, &root.key).unwrap()).pair());
-    assert!(verify_leaf(&plain.certificate, &stranger.certificate, SystemTime::now()).is_err());
+    let untrusted_leaf =
+        issue_leaf(&stable_state(import(&root.certificate, &root.key).unwrap()).pair());
+    assert!(
+        verify_leaf(
+            &plain.certificate,
+            &untrusted_leaf.certificate,
+            SystemTime::now()
+        )
+        .is_err()
+    );
 }
 
 #[test]
 fn a_ca_that_cannot_be_used_is_refused_with_the_cause() {
-    let (good, expired) = (generated(0), generated(100));
+    let (good, expired) = (generate_ca(0), generate_ca(100));
     let early = Ca::generate(CLUSTER, SystemTime::now() + DAY, DAY).unwrap();
-    let leaf = leaf_of(&stable(good.clone()).pair());
+    let leaf = issue_leaf(&stable_state(good.clone()).pair());
     for (outcome, cause) in [
         (
             Ca::import(&SecretData::new(), CLUSTER, SystemTime::now()),

@@ -11,12 +11,13 @@ pub use k8s_openapi::api::authentication::v1::UserInfo as User;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::cache::Cache;
+use crate::cache::TtlCache;
 
 /// Maximum length of a Kubernetes object name, in bytes.
 const NAME_BYTES_MAX: usize = 253;
-/// Maximum number of concurrent reviews. Callers can trigger them without a valid token, and they
-/// share the operator's API server capacity with its controllers and its Lease.
+/// Maximum number of concurrent TokenReview and SubjectAccessReview checks. Callers can trigger
+/// them without a valid token, and they share the operator's API server capacity with its
+/// controllers and its leader election Lease.
 const REVIEWS_MAX: usize = 16;
 
 /// An RBAC verb on a RelayCluster.
@@ -26,8 +27,8 @@ pub enum Verb {
     Get,
     /// Change the queue.
     Update,
-    /// Read queued messages. It is a verb, not a subresource, because `get` on `*` would match
-    /// that.
+    /// Read queued messages. This is a verb, not a subresource, because a role with `get` on `*`
+    /// would match a subresource.
     ReadContent,
 }
 
@@ -41,22 +42,22 @@ impl fmt::Display for Verb {
     }
 }
 
-/// A RelayCluster, or one tenant's part of it.
+/// The target of a gateway call: a RelayCluster, optionally limited to one tenant's mail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Relay {
+pub struct RelayTarget {
     /// The RelayCluster's namespace.
     pub namespace: String,
     /// The RelayCluster's name.
     pub name: String,
-    /// Limits the call to this namespace's mail. The caller then needs the verb on that namespace's
-    /// RelayDomains instead.
+    /// Limits the call to this namespace's mail. The caller then needs the RBAC verb on that
+    /// namespace's RelayDomains instead of on the RelayCluster.
     pub tenant: Option<String>,
 }
 
-impl Relay {
+impl RelayTarget {
     /// Parses `NAMESPACE/NAME`. Both parts and the tenant are validated, because they end up in API
     /// server URLs.
-    pub(crate) fn parse(text: &str, tenant: Option<&str>) -> Result<Relay, Status> {
+    pub(crate) fn parse(text: &str, tenant: Option<&str>) -> Result<RelayTarget, Status> {
         let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         let valid = |part: &str| {
             part.len() <= NAME_BYTES_MAX
@@ -68,7 +69,7 @@ impl Relay {
             return Err(Status::invalid_argument(text));
         }
         match text.split_once('/') {
-            Some((namespace, name)) if valid(namespace) && valid(name) => Ok(Relay {
+            Some((namespace, name)) if valid(namespace) && valid(name) => Ok(RelayTarget {
                 namespace: namespace.into(),
                 name: name.into(),
                 tenant: tenant.map(str::to_owned),
@@ -86,44 +87,46 @@ pub trait Reviewer: Send + Sync {
     /// Returns the token's user, or `None` if the token is invalid.
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status>;
     /// Returns whether the user has the verb on the RelayCluster.
-    async fn allows(&self, user: &User, verb: Verb, relay: &Relay) -> Result<bool, Status>;
+    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status>;
 }
 
 /// A caller's token and the permission that the call needs.
 pub struct AccessRequest {
     pub token: String,
     pub verb: Verb,
-    pub relay: Relay,
+    pub relay: RelayTarget,
 }
 
-pub struct Access {
+pub struct AccessChecker {
     reviewer: Arc<dyn Reviewer>,
     reviews: Semaphore,
     /// Cached successful checks. The key holds the token's digest, so tokens do not outlive their
     /// call.
-    pub grants: Cache<(Vec<u8>, Verb, Relay), User>,
+    pub allowed_cache: TtlCache<(Vec<u8>, Verb, RelayTarget), User>,
 }
 
-impl Access {
-    pub fn new(reviewer: Arc<dyn Reviewer>, ttl: Duration) -> Access {
-        Access {
+impl AccessChecker {
+    pub fn new(reviewer: Arc<dyn Reviewer>, ttl: Duration) -> AccessChecker {
+        AccessChecker {
             reviewer,
             reviews: Semaphore::new(REVIEWS_MAX),
-            grants: Cache::new(ttl),
+            allowed_cache: TtlCache::new(ttl),
         }
     }
 
     /// Authenticates and authorizes a call, and returns the user.
-    pub async fn check(&self, claim: &AccessRequest) -> Result<User, Status> {
-        let token = digest(&SHA256, claim.token.as_bytes()).as_ref().to_vec();
-        let key = (token, claim.verb, claim.relay.clone());
-        let cell = self.grants.cell(key, Instant::now());
-        let user = cell.get_or_try_init(|| self.review(claim));
+    pub async fn check(&self, access_request: &AccessRequest) -> Result<User, Status> {
+        let token = digest(&SHA256, access_request.token.as_bytes())
+            .as_ref()
+            .to_vec();
+        let key = (token, access_request.verb, access_request.relay.clone());
+        let cell = self.allowed_cache.cell(key, Instant::now());
+        let user = cell.get_or_try_init(|| self.review(access_request));
         crate::with_api_timeout(user).await.cloned()
     }
 
-    async fn review(&self, claim: &AccessRequest) -> Result<User, Status> {
-        let AccessRequest { token, verb, relay } = claim;
+    async fn review(&self, access_request: &AccessRequest) -> Result<User, Status> {
+        let AccessRequest { token, verb, relay } = access_request;
         let _permit = self.reviews.acquire().await;
         let Some(user) = self.reviewer.authenticate(token).await? else {
             return Err(Status::unauthenticated(
@@ -158,14 +161,14 @@ mod tests {
     #[test]
     fn relay_parse_requires_valid_namespace_and_name() {
         assert_eq!(
-            Relay::parse("mail/eu-1.out", None).unwrap().name,
+            RelayTarget::parse("mail/eu-1.out", None).unwrap().name,
             "eu-1.out"
         );
         let long = format!("mail/{}", "a".repeat(NAME_BYTES_MAX + 1));
         for text in ["", "mail", "mail/", "/a", "../a", "a/b/c", "a/b?c", &long] {
-            assert!(Relay::parse(text, None).is_err(), "{text}");
+            assert!(RelayTarget::parse(text, None).is_err(), "{text}");
         }
-        assert!(Relay::parse("mail/a", Some("")).is_err());
+        assert!(RelayTarget::parse("mail/a", Some("")).is_err());
     }
 
     /// An API server that counts reviews and never responds.
@@ -179,7 +182,7 @@ mod tests {
             std::future::pending().await
         }
 
-        async fn allows(&self, _: &User, _: Verb, _: &Relay) -> Result<bool, Status> {
+        async fn allows(&self, _: &User, _: Verb, _: &RelayTarget) -> Result<bool, Status> {
             Ok(false)
         }
     }
@@ -187,15 +190,19 @@ mod tests {
     #[tokio::test]
     async fn concurrent_reviews_are_limited() {
         let server = Arc::new(UnresponsiveReviewer::default());
-        let access = Access::new(server.clone(), crate::CACHE_TTL);
+        let access = AccessChecker::new(server.clone(), crate::CACHE_TTL);
         let claims: Vec<AccessRequest> = (0..REVIEWS_MAX + 8)
             .map(|n| AccessRequest {
                 token: n.to_string(),
                 verb: Verb::Get,
-                relay: Relay::parse("mail/postroad", None).unwrap(),
+                relay: RelayTarget::parse("mail/postroad", None).unwrap(),
             })
             .collect();
-        let checks = futures::future::join_all(claims.iter().map(|claim| access.check(claim)));
+        let checks = futures::future::join_all(
+            claims
+                .iter()
+                .map(|access_request| access.check(access_request)),
+        );
         assert!(futures::poll!(std::pin::pin!(checks)).is_pending());
         assert_eq!(server.0.load(Ordering::Relaxed), REVIEWS_MAX);
     }

@@ -1,5 +1,5 @@
-//! A cache with a TTL. Concurrent callers share one cell, so a command that calls every shard
-//! causes one lookup.
+//! A cache with a TTL. Concurrent callers with the same key share one `OnceCell`, so a command that
+//! calls every shard causes one lookup.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -14,23 +14,23 @@ const ENTRIES_MAX: usize = 256;
 
 type Entry<V> = (Instant, Arc<OnceCell<V>>);
 
-pub struct Cache<K, V> {
+pub struct TtlCache<K, V> {
     ttl: Duration,
     entries: Mutex<HashMap<K, Entry<V>>>,
 }
 
-impl<K: Eq + Hash, V> Cache<K, V> {
+impl<K: Eq + Hash, V> TtlCache<K, V> {
     pub fn new(ttl: Duration) -> Self {
-        Cache {
+        TtlCache {
             ttl,
             entries: Mutex::default(),
         }
     }
 
-    /// Returns the cell for a key. The TTL runs from the cell's creation, regardless of when it is
-    /// filled or used.
+    /// Returns the `OnceCell` that holds the value for `key`, creating it if needed. The TTL runs
+    /// from the cell's creation, regardless of when it is filled or used.
     pub fn cell(&self, key: K, now: Instant) -> Arc<OnceCell<V>> {
-        self.sweep(now);
+        self.remove_expired(now);
         let mut entries = self.entries.lock();
         // Drop failed lookups, or anyone could fill the cache with made-up tokens.
         entries.retain(|_, (_, cell)| cell.initialized() || Arc::strong_count(cell) > 1);
@@ -42,7 +42,7 @@ impl<K: Eq + Hash, V> Cache<K, V> {
     }
 
     /// Removes expired entries.
-    pub fn sweep(&self, now: Instant) {
+    pub fn remove_expired(&self, now: Instant) {
         let mut entries = self.entries.lock();
         entries.retain(|_, (created, _)| now < *created + self.ttl);
     }
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn use_does_not_extend_an_entry() {
-        let (cache, start) = (Cache::new(TTL), Instant::now());
+        let (cache, start) = (TtlCache::new(TTL), Instant::now());
         cache.cell("key", start).set(1).unwrap();
         assert_eq!(cache.cell("key", start + TTL / 2).get(), Some(&1));
         assert_eq!(cache.cell("key", start + TTL).get(), None);
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_full_cache_keeps_its_entries_and_takes_no_more() {
-        let (cache, now) = (Cache::new(TTL), Instant::now());
+        let (cache, now) = (TtlCache::new(TTL), Instant::now());
         for key in 0..=ENTRIES_MAX {
             cache.cell(key, now).set(key).unwrap();
         }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn failed_lookups_take_no_room_and_pending_ones_are_shared() {
-        let (cache, now) = (Cache::new(TTL), Instant::now());
+        let (cache, now) = (TtlCache::new(TTL), Instant::now());
         for key in 1..=ENTRIES_MAX {
             cache.cell(key, now);
         }

@@ -19,10 +19,10 @@ use tonic::server::ServerStreamingService;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::Config;
-use crate::access::{Access, AccessRequest, Relay, User, Verb};
-use crate::cache::Cache;
+use crate::access::{AccessChecker, AccessRequest, RelayTarget, User, Verb};
+use crate::cache::TtlCache;
 use crate::codec::RawCodec;
-use crate::methods::{self, Prepare};
+use crate::methods::{self, PrepareRequest};
 use crate::upstream::Upstream;
 
 /// Maximum request size, in bytes. An action on 1,000 items, the most that a node accepts, is about
@@ -35,34 +35,34 @@ const RESPONSE_BYTES_MAX: usize = 6 * MESSAGE_BYTES_MAX;
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 #[derive(Clone)]
-pub struct Forwarder(Arc<Shared>);
+pub struct Forwarder(Arc<ForwarderState>);
 
-struct Shared {
+struct ForwarderState {
     config: Config,
-    access: Access,
-    upstreams: Cache<Relay, Arc<Upstream>>,
+    access: AccessChecker,
+    upstreams: TtlCache<RelayTarget, Arc<Upstream>>,
 }
 
 impl Forwarder {
     pub fn new(config: Config) -> Forwarder {
-        Forwarder(Arc::new(Shared {
-            access: Access::new(config.reviewer.clone(), config.cache_ttl),
-            upstreams: Cache::new(config.cache_ttl),
+        Forwarder(Arc::new(ForwarderState {
+            access: AccessChecker::new(config.reviewer.clone(), config.cache_ttl),
+            upstreams: TtlCache::new(config.cache_ttl),
             config,
         }))
     }
 
     /// Periodically expires cache entries, so that connections and certificates are released even
     /// without further calls.
-    pub async fn sweep(self) {
+    pub async fn expire_caches_periodically(self) {
         loop {
             tokio::time::sleep(self.0.config.cache_ttl).await;
-            self.0.access.grants.sweep(Instant::now());
-            self.0.upstreams.sweep(Instant::now());
+            self.0.access.allowed_cache.remove_expired(Instant::now());
+            self.0.upstreams.remove_expired(Instant::now());
         }
     }
 
-    async fn admit(self, head: &Parts) -> Result<Call, Status> {
+    async fn authorize(self, head: &Parts) -> Result<AuthorizedCall, Status> {
         let (verb, prepare) = methods::find(head.uri.path())?;
         let path = head.uri.path().parse::<PathAndQuery>();
         let path = path.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -79,24 +79,24 @@ impl Forwarder {
         let claim = AccessRequest {
             token: token.to_owned(),
             verb,
-            relay: Relay::parse(header(head, Gateway::RELAY_HEADER), tenant)?,
+            relay: RelayTarget::parse(header(head, Gateway::RELAY_HEADER), tenant)?,
         };
         let user = self.0.access.check(&claim).await?;
         let cell = self.0.upstreams.cell(claim.relay.clone(), Instant::now());
         let upstream = cell.get_or_try_init(|| self.connect(&claim.relay));
         let upstream = crate::with_api_timeout(upstream).await?.clone();
-        Ok(Call {
+        Ok(AuthorizedCall {
             shared: self.0.clone(),
             node: header(head, Gateway::NODE_HEADER).to_owned(),
             path,
             prepare,
-            claim,
+            access_request: claim,
             user,
             upstream,
         })
     }
 
-    async fn connect(&self, relay: &Relay) -> Result<Arc<Upstream>, Status> {
+    async fn connect(&self, relay: &RelayTarget) -> Result<Arc<Upstream>, Status> {
         let queue = self.0.config.directory.find(relay).await?;
         Upstream::new(queue, relay.tenant.as_deref(), &self.0.config.state_dir).map(Arc::new)
     }
@@ -120,7 +120,7 @@ impl Service<http::Request<Body>> for Forwarder {
         let forwarder = self.clone();
         Box::pin(async move {
             let (head, body) = request.into_parts();
-            let admitted = match forwarder.admit(&head).await {
+            let admitted = match forwarder.authorize(&head).await {
                 Ok(call) => CallService(Arc::new(call)),
                 Err(refusal) => {
                     tracing::info!(reason = refusal.message(), "the gateway refused a call");
@@ -136,24 +136,25 @@ impl Service<http::Request<Body>> for Forwarder {
 }
 
 /// An authorized call.
-struct Call {
-    shared: Arc<Shared>,
+struct AuthorizedCall {
+    shared: Arc<ForwarderState>,
     node: String,
     path: PathAndQuery,
-    prepare: Prepare,
-    claim: AccessRequest,
+    prepare: PrepareRequest,
+    access_request: AccessRequest,
     user: User,
     upstream: Arc<Upstream>,
 }
 
-impl Call {
+impl AuthorizedCall {
     async fn send(&self, request: Bytes) -> Result<Streaming<Bytes>, Status> {
-        // Check again, because the client can delay the request body long after the headers.
-        self.shared.access.check(&self.claim).await?;
+        // Check authorization again, because the client can delay the request body long after the
+        // headers.
+        self.shared.access.check(&self.access_request).await?;
         let channel = self.upstream.channel(&self.node).await?;
         let user = self.user.username.as_deref().unwrap_or_default();
         let (request, change) = (self.prepare)(request, user)?;
-        if self.claim.verb == Verb::Update {
+        if self.access_request.verb == Verb::Update {
             self.log_change(&change);
         }
         let mut grpc =
@@ -161,7 +162,7 @@ impl Call {
         let ready = grpc.ready().await;
         ready.map_err(|error| Status::unavailable(rpc::format_error_chain(&error)))?;
         let answer = grpc.server_streaming(Request::new(request), self.path.clone(), RawCodec);
-        Ok(answer.await.map_err(with_cause)?.into_inner())
+        Ok(answer.await.map_err(inline_error_source)?.into_inner())
     }
 
     fn log_change(&self, change: &str) {
@@ -170,9 +171,9 @@ impl Call {
         tracing::info!(
             user = self.user.username.as_deref(),
             credential = credential.map(String::as_str),
-            namespace = self.claim.relay.namespace.as_str(),
-            relay = self.claim.relay.name.as_str(),
-            tenant = self.claim.relay.tenant.as_deref(),
+            namespace = self.access_request.relay.namespace.as_str(),
+            relay = self.access_request.relay.name.as_str(),
+            tenant = self.access_request.relay.tenant.as_deref(),
             method = self.path.as_str(),
             change,
             "a user requested a change"
@@ -181,14 +182,14 @@ impl Call {
 }
 
 /// Moves a transport error's source into the message, because gRPC does not transmit the source.
-fn with_cause(status: Status) -> Status {
+fn inline_error_source(status: Status) -> Status {
     match std::error::Error::source(&status) {
         Some(_) => Status::unavailable(describe_status(&status)),
         None => Status::new(status.code(), status.message()),
     }
 }
 
-struct CallService(Arc<Call>);
+struct CallService(Arc<AuthorizedCall>);
 
 impl ServerStreamingService<Bytes> for CallService {
     type Response = Bytes;
@@ -214,7 +215,7 @@ impl ServerStreamingService<Bytes> for CallService {
 
 /// A node's response stream, which ends when the caller loses the permission.
 struct AuthorizedStream {
-    call: Arc<Call>,
+    call: Arc<AuthorizedCall>,
     messages: Streaming<Bytes>,
     check_at: tokio::time::Instant,
 }
@@ -228,12 +229,18 @@ impl AuthorizedStream {
         loop {
             let now = tokio::time::Instant::now();
             if now >= self.check_at {
-                self.call.shared.access.check(&self.call.claim).await?;
+                self.call
+                    .shared
+                    .access
+                    .check(&self.call.access_request)
+                    .await?;
                 self.check_at = now + self.call.shared.config.cache_ttl;
             }
             let next = tokio::time::timeout_at(self.check_at, self.messages.message()).await;
             if let Ok(message) = next {
-                return Ok(message.map_err(with_cause)?.map(|message| (message, self)));
+                return Ok(message
+                    .map_err(inline_error_source)?
+                    .map(|message| (message, self)));
             }
         }
     }

@@ -25,13 +25,13 @@ mod methods;
 mod review;
 mod upstream;
 
-pub use access::{Relay, Reviewer, User, Verb};
+pub use access::{RelayTarget, Reviewer, User, Verb};
 pub use async_trait::async_trait;
 pub use tonic::Status;
-pub use upstream::{Directory, Queue};
+pub use upstream::{QueueDirectory, QueueEndpoints};
 
-/// How long a granted right and a relay's certificates are cached, and how often an open stream is
-/// checked. A withdrawn role therefore ends a stream after at most twice this time.
+/// How long a successful authorization and a relay's certificates are cached, and how often an open
+/// stream is reauthorized. Revoking a role therefore ends a stream after at most twice this time.
 pub const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Timeout for API server requests. It is below the client's 5 s timeout, so the client learns the
 /// cause.
@@ -46,10 +46,11 @@ pub struct Config {
     /// Authenticates and authorizes callers. `kube::Client` implements this.
     pub reviewer: Arc<dyn Reviewer>,
     /// Finds the queue of a relay.
-    pub directory: Arc<dyn Directory>,
+    pub directory: Arc<dyn QueueDirectory>,
     /// The directory for the gateway's short-lived certificates.
     pub state_dir: PathBuf,
-    /// [`CACHE_TTL`], or less in tests.
+    /// How long successful authorizations and relay certificates are cached: [`CACHE_TTL`], or less
+    /// in tests.
     pub cache_ttl: Duration,
 }
 
@@ -63,7 +64,7 @@ pub async fn serve(port: u16, config: Config) -> std::io::Result<u16> {
     let port = listener.local_addr()?.port();
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let forwarder = forward::Forwarder::new(config);
-    tokio::spawn(forwarder.clone().sweep());
+    tokio::spawn(forwarder.clone().expire_caches_periodically());
     let server = Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .max_concurrent_streams(CALLS_MAX);

@@ -1,8 +1,9 @@
-//! The methods that the gateway forwards, and the verb on the RelayCluster that each needs. All
-//! others are refused.
+//! The gRPC methods that the gateway forwards, and the RBAC verb on the RelayCluster that each
+//! needs. All other methods are rejected.
 //!
-//! `WatchConfig` is left out because documents hold password verifiers, `Fetch` because it returns
-//! bodies unlogged, and `PutConfig` because on Kubernetes the operator writes the configuration.
+//! `WatchConfig` is left out because config documents hold password verifiers, `Fetch` because it
+//! returns message bodies without an audit log entry, and `PutConfig` because on Kubernetes the
+//! operator writes the configuration.
 
 use std::fmt::Debug;
 
@@ -13,52 +14,65 @@ use tonic::Status;
 
 use crate::access::Verb::{self, Get, ReadContent, Update};
 
-/// Takes a request and the user's name. Returns the request to forward and a description for the
-/// audit log.
-pub type Prepare = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
+/// A function that checks or rewrites an encoded gRPC request, given the authenticated user's name.
+/// Returns the request to forward and a description for the audit log.
+pub type PrepareRequest = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
 
 const PACKAGE: &str = "/postroad.v1.";
 
-/// The forwarded methods, which must be unary or server-streaming. A request that names its actor
-/// needs a function like [`act`].
-const METHODS: &[(&str, Verb, Prepare)] = &[
-    ("Queue/WatchTopology", Get, unchanged),
-    ("Admin/Status", Get, unchanged),
-    ("Admin/Summary", Get, unchanged),
-    ("Admin/List", Get, unchanged),
-    ("Admin/Show", Get, unchanged),
+/// The forwarded gRPC methods, each with its required RBAC verb and request preparation. They must
+/// be unary or server-streaming. A request with an `actor` field needs a function that overwrites
+/// it, like [`prepare_act`].
+const METHODS: &[(&str, Verb, PrepareRequest)] = &[
+    ("Queue/WatchTopology", Get, forward_unchanged),
+    ("Admin/Status", Get, forward_unchanged),
+    ("Admin/Summary", Get, forward_unchanged),
+    ("Admin/List", Get, forward_unchanged),
+    ("Admin/Show", Get, forward_unchanged),
     ("Admin/ReadContent", ReadContent, read_content),
-    ("Admin/Members", Get, unchanged),
-    ("Config/ConfigStatus", Get, without_documents),
+    ("Admin/Members", Get, forward_unchanged),
+    ("Config/ConfigStatus", Get, reject_document_listing),
     // The response lists accounts and webhooks, which Kubernetes' `view` role must not see.
     ("Config/TenantResources", Update, list_resources),
-    ("Records/Get", Get, unchanged),
-    ("Records/List", Get, unchanged),
+    ("Records/Get", Get, forward_unchanged),
+    ("Records/List", Get, forward_unchanged),
     ("Records/Write", Update, write_records),
-    ("History/Find", Get, unchanged),
-    ("History/Read", Get, unchanged),
-    ("History/Seek", Get, unchanged),
-    ("History/Report", Get, unchanged),
-    ("History/Coverage", Get, unchanged),
-    ("Pacing/Why", Get, unchanged),
-    ("Pacing/Pause", Update, pause),
-    ("Admin/Act", Update, act),
-    ("Admin/AddNode", Update, logged::<v1::AddNodeRequest>),
-    ("Admin/RemoveNode", Update, logged::<v1::RemoveNodeRequest>),
+    ("History/Find", Get, forward_unchanged),
+    ("History/Read", Get, forward_unchanged),
+    ("History/Seek", Get, forward_unchanged),
+    ("History/Report", Get, forward_unchanged),
+    ("History/Coverage", Get, forward_unchanged),
+    ("Pacing/Why", Get, forward_unchanged),
+    ("Pacing/Pause", Update, prepare_pause),
+    ("Admin/Act", Update, prepare_act),
+    (
+        "Admin/AddNode",
+        Update,
+        forward_and_log::<v1::AddNodeRequest>,
+    ),
+    (
+        "Admin/RemoveNode",
+        Update,
+        forward_and_log::<v1::RemoveNodeRequest>,
+    ),
     (
         "Admin/MoveLeaders",
         Update,
-        logged::<v1::MoveLeadersRequest>,
+        forward_and_log::<v1::MoveLeadersRequest>,
     ),
     (
         "Admin/SetReplicationFactor",
         Update,
-        logged::<v1::SetReplicationFactorRequest>,
+        forward_and_log::<v1::SetReplicationFactorRequest>,
     ),
-    ("Admin/Upgrade", Update, logged::<v1::UpgradeRequest>),
+    (
+        "Admin/Upgrade",
+        Update,
+        forward_and_log::<v1::UpgradeRequest>,
+    ),
 ];
 
-pub fn find(path: &str) -> Result<(Verb, Prepare), Status> {
+pub fn find(path: &str) -> Result<(Verb, PrepareRequest), Status> {
     let name = path.strip_prefix(PACKAGE);
     match METHODS.iter().find(|row| Some(row.0) == name) {
         Some(&(_, verb, prepare)) => Ok((verb, prepare)),
@@ -77,7 +91,7 @@ fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
     M::decode(request).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-fn unchanged(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+fn forward_unchanged(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     Ok((request, String::new()))
 }
 
@@ -85,8 +99,9 @@ fn list_resources(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     Ok((request, "list the tenant's resources".to_owned()))
 }
 
-/// Logs the whole request, so it suits only requests without mail addresses.
-fn logged<M: Message + Default + Debug>(
+/// Forwards the request unchanged and returns all of it as the audit log description. Use it only
+/// for requests without mail addresses.
+fn forward_and_log<M: Message + Default + Debug>(
     request: Bytes,
     _: &str,
 ) -> Result<(Bytes, String), Status> {
@@ -95,7 +110,7 @@ fn logged<M: Message + Default + Debug>(
 }
 
 /// Replaces the actor that the client claims with the authenticated user.
-fn act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+fn prepare_act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut act: v1::ActRequest = decode(request)?;
     act.actor = user.into();
     let (action, items) = (act.action(), act.items.len());
@@ -103,9 +118,9 @@ fn act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     Ok((act.encode_to_vec().into(), description))
 }
 
-/// Replaces the actor as [`act`] does. The reason is free text and may name a person, so it is not
-/// logged.
-fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+/// Sets the actor of a pause request to the authenticated user, as [`prepare_act`] does. The reason
+/// is free text and may name a person, so it is not logged.
+fn prepare_pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::PauseRequest = decode(request)?;
     let description = match &mut decoded.pause {
         None => "list the pauses".to_owned(),
@@ -125,15 +140,16 @@ fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     Ok((decoded.encode_to_vec().into(), description))
 }
 
-/// Replaces the actor as [`act`] does. The queue node logs the read.
+/// Sets the actor of a content read request to the authenticated user, as [`prepare_act`] does. The
+/// queue node logs the read.
 fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::ReadContentRequest = decode(request)?;
     decoded.actor = user.into();
     Ok((decoded.encode_to_vec().into(), String::new()))
 }
 
-/// Logs only the number of records, because keys hold mail addresses. Rejects events, which only
-/// nodes may write.
+/// Prepares a request that writes key-value records. Logs only their number, because keys hold mail
+/// addresses. Rejects events, which only nodes may write.
 fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     let batch: v1::WriteRecordsRequest = decode(request.clone())?;
     if !batch.events.is_empty() {
@@ -143,11 +159,11 @@ fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     Ok((request, description))
 }
 
-/// Rejects requests for the document list. It contains digests, and an account's digest is derived
-/// from its password.
-fn without_documents(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+/// Rejects `ConfigStatus` requests that ask for the list of config documents. The list contains
+/// digests, and an account's digest is derived from its password.
+fn reject_document_listing(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     match decode::<v1::ConfigStatusRequest>(request.clone())?.limit {
-        0 => unchanged(request, user),
+        0 => forward_unchanged(request, user),
         _ => Err(not_offered("configuration documents")),
     }
 }
@@ -157,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_names_a_method_that_exists() {
+    fn every_forwarded_method_exists() {
         let generated = include_str!("../../../crates/cluster/rpc/src/gen/postroad.v1.rs");
         for (name, ..) in METHODS {
             assert!(
@@ -202,7 +218,7 @@ mod tests {
             logged,
             r#"pause for 1000 ms: provider "gmail", tenant "", class """#
         );
-        // A request for the list must not become a pause of all mail.
+        // An empty request lists the pauses. It must stay empty and not become a pause of all mail.
         assert!(prepare(Bytes::new(), "alice").unwrap().0.is_empty());
     }
 
@@ -221,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_truncated_request_is_refused() {
-        let refusal = act(Bytes::from_static(b"\x2a\x07"), "alice").unwrap_err();
+        let refusal = prepare_act(Bytes::from_static(b"\x2a\x07"), "alice").unwrap_err();
         assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
     }
 }

@@ -10,20 +10,23 @@ use kube::api::{Api, PostParams};
 use rpc::client::Gateway;
 use tonic::Status;
 
-use crate::access::{Relay, Reviewer, User, Verb};
+use crate::access::{RelayTarget, Reviewer, User, Verb};
 
 #[async_trait]
 impl Reviewer for Client {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews: Api<TokenReview> = Api::all(self.clone());
-        // A user's own token has the API server's audience. A token created by the plugin has only
-        // the gateway's.
+        // Try both audiences: a user's own token has the API server's, and a token created by the
+        // kubectl plugin has only the gateway's.
         for audiences in [None, Some(vec![Gateway::AUDIENCE.to_owned()])] {
             let mut review = TokenReview::default();
             review.spec.token = Some(token.to_owned());
             review.spec.audiences.clone_from(&audiences);
             let answer = reviews.create(&PostParams::default(), &review).await;
-            let status = answer.map_err(failed)?.status.unwrap_or_default();
+            let status = answer
+                .map_err(review_error_status)?
+                .status
+                .unwrap_or_default();
             let intended = audiences.is_none() || status.audiences == audiences;
             if status.authenticated == Some(true) && intended {
                 return Ok(status.user);
@@ -32,7 +35,7 @@ impl Reviewer for Client {
         Ok(None)
     }
 
-    async fn allows(&self, user: &User, verb: Verb, relay: &Relay) -> Result<bool, Status> {
+    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status> {
         let (resource, namespace, name) = match &relay.tenant {
             Some(tenant) => ("relaydomains", tenant, None),
             None => ("relayclusters", &relay.namespace, Some(relay.name.clone())),
@@ -58,13 +61,13 @@ impl Reviewer for Client {
         let reviews: Api<SubjectAccessReview> = Api::all(self.clone());
         let answer = reviews.create(&PostParams::default(), &review).await;
         Ok(answer
-            .map_err(failed)?
+            .map_err(review_error_status)?
             .status
             .is_some_and(|status| status.allowed))
     }
 }
 
-fn failed(error: kube::Error) -> Status {
+fn review_error_status(error: kube::Error) -> Status {
     match error {
         kube::Error::Api(status) if status.code == 403 => Status::permission_denied(
             "the operator may not create TokenReviews and SubjectAccessReviews; \

@@ -16,21 +16,21 @@ use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::access::Relay;
-use crate::cache::Cache;
+use crate::access::RelayTarget;
+use crate::cache::TtlCache;
 
 /// Validity of the gateway's certificate. It is needed for seconds; the rest allows for clock skew.
 const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(60 * 60);
 
 /// Looks up the queue of a relay.
 #[async_trait]
-pub trait Directory: Send + Sync {
+pub trait QueueDirectory: Send + Sync {
     /// Returns a relay's queue. Called only for authorized callers.
-    async fn find(&self, relay: &Relay) -> Result<Queue, Status>;
+    async fn find(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status>;
 }
 
 /// How to reach the queue of a relay.
-pub struct Queue {
+pub struct QueueEndpoints {
     /// An address that reaches any queue node.
     pub service: String,
     /// Returns whether an address belongs to one of the queue's nodes. The gateway connects to no
@@ -42,17 +42,22 @@ pub struct Queue {
 }
 
 pub struct Upstream {
-    queue: Queue,
+    queue: QueueEndpoints,
     tls: Arc<NodeTls>,
-    channels: Cache<String, Channel>,
-    /// `tls` reads these files for as long as it lives.
+    channels: TtlCache<String, Channel>,
+    /// The temporary directory with the certificate and key. It must live as long as the TLS
+    /// config, which keeps reading these files.
     _files: TempDir,
 }
 
 impl Upstream {
     /// Issues a client certificate for the queue. A tenant's calls use a tenant certificate, which
     /// a node that cannot enforce the restriction rejects in the handshake.
-    pub fn new(queue: Queue, tenant: Option<&str>, state: &Path) -> Result<Upstream, Status> {
+    pub fn new(
+        queue: QueueEndpoints,
+        tenant: Option<&str>,
+        state: &Path,
+    ) -> Result<Upstream, Status> {
         let (tls, files) = issue(&queue.ca, tenant, state).map_err(|error| {
             Status::internal(format!(
                 "the operator cannot issue its gateway a certificate: {error}"
@@ -61,7 +66,7 @@ impl Upstream {
         Ok(Upstream {
             queue,
             tls: Arc::new(tls),
-            channels: Cache::new(CERTIFICATE_VALIDITY),
+            channels: TtlCache::new(CERTIFICATE_VALIDITY),
             _files: files,
         })
     }

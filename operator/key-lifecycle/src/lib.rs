@@ -18,20 +18,21 @@ use std::time::Duration;
 use jiff::Timestamp;
 use resource::{DkimAlgorithm, DkimMode, DkimSpec, KeyPhase};
 
-/// Minimum wait between seeing a record and signing. Resolvers usually cache a missing record for
-/// no longer than this. A longer TTL extends the wait.
-const HOLD_MIN: Duration = Duration::from_secs(60 * 60);
-/// Cap on TTLs, in seconds. Resolvers cache an answer for at most a day, whatever its TTL.
+/// Minimum wait between first seeing a key's DNS record and signing with the key. Resolvers usually
+/// cache a missing record for no longer than this. A longer TTL extends the wait.
+const PROPAGATION_DELAY_MIN: Duration = Duration::from_secs(60 * 60);
+/// Cap on DNS TTLs, in seconds. Resolvers cache an answer for at most a day, whatever its TTL.
 const TTL_MAX: u32 = 24 * 60 * 60;
 /// Extra lead time when generating a key, so that a person can publish its record.
-const HEAD_START: Duration = Duration::from_secs(60 * 60);
-/// How long a record may be missing before its key stops signing. This tolerates zone reloads.
-const GRACE: Duration = Duration::from_secs(60 * 60);
+const PUBLISH_LEAD_TIME: Duration = Duration::from_secs(60 * 60);
+/// How long a DKIM key's DNS record may be missing before the key stops signing. This tolerates
+/// zone reloads.
+const MISSING_RECORD_GRACE: Duration = Duration::from_secs(60 * 60);
 /// Minimum of `outbound.dkim.retireAfterDays`. Mail usually waits up to five days, plus a week in
 /// other servers' queues.
 const RETIRE_AFTER_DAYS_MIN: u32 = 12;
-/// How long a key's record stays published as revoked.
-const REVOKED_RECORD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// How long a DKIM key's DNS record stays published as revoked.
+const REVOKED_RECORD_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Maximum interval between DNS checks of a required record.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// Interval between DNS checks while someone may be publishing the record.
@@ -46,9 +47,9 @@ pub struct DesiredKeys<'a> {
     pub dkim: Option<&'a DkimSpec>,
     /// Annotation `postroad.dev/rotate`: a new value starts a rotation.
     pub rotate: Option<&'a str>,
-    /// Annotation `postroad.dev/test-clock-divisor`. All durations in this file are divided by it.
-    /// It is 1 outside tests.
-    pub divisor: u32,
+    /// Annotation `postroad.dev/test-clock-divisor`. All key lifecycle durations are divided by
+    /// this value. It is 1 outside tests.
+    pub clock_divisor: u32,
 }
 
 /// The result of checking a key's DNS record.
@@ -68,20 +69,20 @@ pub struct KeyState {
     /// The current phase.
     pub phase: KeyPhase,
     /// The time since which the key's record has been seen continuously.
-    pub published: Option<Timestamp>,
+    pub published_at: Option<Timestamp>,
     /// When the key started signing.
-    pub active: Option<Timestamp>,
+    pub activated_at: Option<Timestamp>,
     /// When the key permanently stopped signing.
-    pub retiring: Option<Timestamp>,
+    pub stopped_signing_at: Option<Timestamp>,
 }
 
 impl KeyState {
     /// The state of a newly generated key.
     pub const NEW: KeyState = KeyState {
         phase: KeyPhase::Pending,
-        published: None,
-        active: None,
-        retiring: None,
+        published_at: None,
+        activated_at: None,
+        stopped_signing_at: None,
     };
 }
 
@@ -98,13 +99,13 @@ pub struct Key {
     pub created: Timestamp,
     /// The value of `postroad.dev/rotate` when the key was generated.
     pub rotation: Option<String>,
-    /// `spec.revoked`.
+    /// Whether the key is revoked (`spec.revoked` of the DkimKey).
     pub revoked: bool,
     /// Whether the private key is available.
     pub readable: bool,
     /// The result of the latest DNS check.
     pub record: RecordStatus,
-    /// When the record went missing. Unanswered checks do not reset this.
+    /// When the key's DNS record went missing. Unanswered DNS checks do not reset this.
     pub absent_since: Option<Timestamp>,
     /// The record's last observed TTL, in seconds.
     pub ttl: u32,
@@ -119,28 +120,29 @@ pub struct Key {
 pub enum KeyOutcome {
     /// The key moves to, or stays in, this state.
     State(KeyState),
-    /// The key's object is deleted, along with its record.
+    /// The DkimKey object is deleted, along with its DNS record.
     Gone,
 }
 
 /// Returns the next state of each key, in the order of `keys`.
 pub fn step(desired: &DesiredKeys<'_>, keys: &[Key], now: Timestamp) -> Vec<KeyOutcome> {
     keys.iter()
-        .map(|key| one(desired, keys, key, now))
+        .map(|key| step_key(desired, keys, key, now))
         .collect()
 }
 
-fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> KeyOutcome {
+fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> KeyOutcome {
     use KeyPhase::{Active, Failed, Pending, Published, Retired, Retiring, Revoked};
     let since = |time: Option<Timestamp>| time.map_or(Duration::ZERO, |time| age(time, now));
     let state = key.state;
     let to = |phase| KeyOutcome::State(KeyState { phase, ..state });
-    let wanted = wanted(desired, keys, key);
+    let wanted = is_wanted(desired, keys, key);
     let listed = desired
         .dkim
         .is_some_and(|dkim| dkim.keys.iter().any(|one| one.selector == key.selector));
     if key.revoked {
-        let over = since(state.retiring) >= scale_duration(REVOKED_RECORD, desired);
+        let over =
+            since(state.stopped_signing_at) >= scale_duration(REVOKED_RECORD_RETENTION, desired);
         return match state.phase {
             // Keep an imported key while the spec lists it. Otherwise it would be imported again as
             // valid.
@@ -148,7 +150,7 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
             Revoked => to(Revoked),
             _ => KeyOutcome::State(KeyState {
                 phase: Revoked,
-                retiring: Some(now),
+                stopped_signing_at: Some(now),
                 ..state
             }),
         };
@@ -162,14 +164,14 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         Active | Failed if !wanted || has_successor(keys, key, &[Active]) => {
             KeyOutcome::State(KeyState {
                 phase: Retiring,
-                retiring: Some(now),
+                stopped_signing_at: Some(now),
                 ..state
             })
         }
         Pending if key.readable && key.record == RecordStatus::Present => {
             KeyOutcome::State(KeyState {
                 phase: Published,
-                published: Some(now),
+                published_at: Some(now),
                 ..state
             })
         }
@@ -177,18 +179,18 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         Published if !key.readable || key.record == RecordStatus::Absent => {
             KeyOutcome::State(KeyState {
                 phase: Pending,
-                published: None,
+                published_at: None,
                 ..state
             })
         }
         Published => {
-            let held = since(state.published) >= hold(key, desired);
+            let held = since(state.published_at) >= propagation_delay(key, desired);
             let needed = needs_urgent_replacement(keys, key.algorithm);
             let go = key.record == RecordStatus::Present && key.acknowledged && (held || needed);
             if go {
                 KeyOutcome::State(KeyState {
                     phase: Active,
-                    active: Some(now),
+                    activated_at: Some(now),
                     ..state
                 })
             } else {
@@ -197,7 +199,7 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         }
         Active => {
             let gone = key.record == RecordStatus::Absent
-                && since(key.absent_since) >= scale_duration(GRACE, desired);
+                && since(key.absent_since) >= scale_duration(MISSING_RECORD_GRACE, desired);
             to(if gone || !key.readable {
                 Failed
             } else {
@@ -209,30 +211,33 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         } else {
             Failed
         }),
-        // Start over, because the record may have been changed or removed since.
+        // A withdrawn imported key is listed again. Restart its lifecycle, because its DNS record
+        // may have been changed or removed since.
         Retiring | Retired if key.imported && wanted && key.readable => {
             KeyOutcome::State(KeyState::NEW)
         }
         Retiring => {
-            let over = since(state.retiring) >= scale_duration(retire_after(desired), desired);
+            let over =
+                since(state.stopped_signing_at) >= scale_duration(retire_after(desired), desired);
             to(if over { Retired } else { Retiring })
         }
         Retired => {
-            let over = since(state.retiring)
-                >= scale_duration(retire_after(desired) + REVOKED_RECORD, desired);
+            let over = since(state.stopped_signing_at)
+                >= scale_duration(retire_after(desired) + REVOKED_RECORD_RETENTION, desired);
             if over && !(key.imported && listed) {
                 KeyOutcome::Gone
             } else {
                 to(Retired)
             }
         }
-        // `revoked` was unset, which the API server does not allow.
+        // Reached only if `spec.revoked` was cleared, which the API server does not allow. Stay
+        // revoked.
         Revoked => to(Revoked),
     }
 }
 
 /// Returns whether the domain's spec still asks for this key.
-fn wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
+fn is_wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
     let Some(dkim) = desired.dkim else {
         return false;
     };
@@ -251,7 +256,7 @@ fn wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
     }
 }
 
-fn newer(key: &Key, than: &Key) -> bool {
+fn is_newer(key: &Key, than: &Key) -> bool {
     (key.created, &key.selector) > (than.created, &than.selector)
 }
 
@@ -259,7 +264,7 @@ fn newer(key: &Key, than: &Key) -> bool {
 /// have no successors: all listed ones sign.
 fn has_successor(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
     let follows = |one: &&Key| {
-        !one.imported && one.algorithm == key.algorithm && newer(one, key) && !one.revoked
+        !one.imported && one.algorithm == key.algorithm && is_newer(one, key) && !one.revoked
     };
     let mut followers = keys.iter().filter(follows);
     !key.imported && followers.any(|one| phases.contains(&one.state.phase))
@@ -281,17 +286,17 @@ fn retire_after(desired: &DesiredKeys<'_>) -> Duration {
 }
 
 /// Returns the delay between first seeing a key's record and signing with the key.
-fn hold(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
+fn propagation_delay(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
     if key.imported {
         // An imported key's record is assumed to be published already.
         Duration::ZERO
     } else {
-        scale_duration(hold_for_ttl(key.ttl), desired)
+        scale_duration(propagation_delay_for_ttl(key.ttl), desired)
     }
 }
 
-fn hold_for_ttl(ttl: u32) -> Duration {
-    HOLD_MIN.max(Duration::from_secs(2 * u64::from(ttl.min(TTL_MAX))))
+fn propagation_delay_for_ttl(ttl: u32) -> Duration {
+    PROPAGATION_DELAY_MIN.max(Duration::from_secs(2 * u64::from(ttl.min(TTL_MAX))))
 }
 
 /// Returns the algorithms that need a new key now.
@@ -310,11 +315,11 @@ pub fn algorithms_to_generate(
                 .filter(|key| !key.imported && key.algorithm == *algorithm);
             let newest = made
                 .filter(|key| is_live(key))
-                .reduce(|a, b| if newer(a, b) { a } else { b });
+                .reduce(|a, b| if is_newer(a, b) { a } else { b });
             newest.is_none_or(|key| {
                 let requested =
                     desired.rotate.is_some() && key.rotation.as_deref() != desired.rotate;
-                let due = due(desired, key).is_some_and(|due| due <= now);
+                let due = successor_due_at(desired, key).is_some_and(|due| due <= now);
                 requested || key.state.phase == KeyPhase::Active && due
             })
         })
@@ -325,10 +330,10 @@ pub fn algorithms_to_generate(
 }
 
 /// Returns when to generate the key's successor, or `None` if it is not rotated automatically.
-pub fn due(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestamp> {
+pub fn successor_due_at(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestamp> {
     let dkim = desired.dkim.filter(|dkim| dkim.rotate_after_days > 0)?;
-    let active = key.state.active.filter(|_| !key.imported)?;
-    let before = hold_for_ttl(key.ttl) + HEAD_START;
+    let active = key.state.activated_at.filter(|_| !key.imported)?;
+    let before = propagation_delay_for_ttl(key.ttl) + PUBLISH_LEAD_TIME;
     let life = from_days(dkim.rotate_after_days).saturating_sub(before);
     active.checked_add(scale_duration(life, desired)).ok()
 }
@@ -344,7 +349,7 @@ fn is_live(key: &Key) -> bool {
 /// Returns the interval between DNS checks of the key's record.
 pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> Duration {
     let pause = match key.state.phase {
-        KeyPhase::Pending if age(key.created, now) < HOLD_MIN => FAST_CHECK_INTERVAL,
+        KeyPhase::Pending if age(key.created, now) < PROPAGATION_DELAY_MIN => FAST_CHECK_INTERVAL,
         KeyPhase::Published => FAST_CHECK_INTERVAL * 4,
         KeyPhase::Active | KeyPhase::Failed if key.absent_since.is_some() => {
             FAST_CHECK_INTERVAL * 4
@@ -356,7 +361,7 @@ pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> D
 
 /// Scales a duration by the test clock divisor.
 fn scale_duration(time: Duration, desired: &DesiredKeys<'_>) -> Duration {
-    (time / desired.divisor.max(1)).max(MIN_SCALED_DURATION)
+    (time / desired.clock_divisor.max(1)).max(MIN_SCALED_DURATION)
 }
 
 fn from_days(days: u32) -> Duration {

@@ -31,11 +31,11 @@ fn key(phase: KeyPhase) -> Key {
     }
 }
 
-fn wish(dkim: &DkimSpec) -> DesiredKeys<'_> {
+fn desired_keys(dkim: &DkimSpec) -> DesiredKeys<'_> {
     DesiredKeys {
         dkim: Some(dkim),
         rotate: None,
-        divisor: 1,
+        clock_divisor: 1,
     }
 }
 
@@ -49,7 +49,7 @@ fn phase(next: KeyOutcome) -> Option<KeyPhase> {
 /// Returns the next phase of a domain's only key at time `now`.
 fn next_phase(key: &Key, now: i64) -> Option<KeyPhase> {
     let dkim = DkimSpec::default();
-    phase(step(&wish(&dkim), std::slice::from_ref(key), at(now))[0])
+    phase(step(&desired_keys(&dkim), std::slice::from_ref(key), at(now))[0])
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn key_stays_pending_until_its_record_is_seen() {
 #[test]
 fn key_activates_after_hold_dns_check_and_acks() {
     let mut seen = key(KeyPhase::Published);
-    seen.state.published = Some(at(0));
+    seen.state.published_at = Some(at(0));
     assert_eq!(next_phase(&seen, 3599), Some(KeyPhase::Published));
     assert_eq!(next_phase(&seen, 3600), Some(KeyPhase::Active));
     let slow = Key {
@@ -112,7 +112,7 @@ fn key_activates_after_hold_dns_check_and_acks() {
         ..seen
     };
     assert_eq!(
-        phase(step(&wish(&dkim), &[imported], at(1))[0]),
+        phase(step(&desired_keys(&dkim), &[imported], at(1))[0]),
         Some(KeyPhase::Active),
         "a record that was there before us needs no hold"
     );
@@ -121,7 +121,7 @@ fn key_activates_after_hold_dns_check_and_acks() {
 #[test]
 fn key_fails_without_record_and_recovers_with_it() {
     let mut seen = key(KeyPhase::Active);
-    seen.state.active = Some(at(0));
+    seen.state.activated_at = Some(at(0));
     seen.record = RecordStatus::Absent;
     seen.absent_since = Some(at(1000));
     assert_eq!(next_phase(&seen, 1000 + 3599), Some(KeyPhase::Active));
@@ -144,15 +144,15 @@ fn key_fails_without_record_and_recovers_with_it() {
 #[test]
 fn retiring_key_keeps_record_while_mail_is_in_transit() {
     let mut old = key(KeyPhase::Active);
-    old.state.active = Some(at(0));
+    old.state.activated_at = Some(at(0));
     let mut new = Key {
         created: at(100),
         selector: "pr20260601a".into(),
         ..key(KeyPhase::Published)
     };
-    new.state.published = Some(at(0));
+    new.state.published_at = Some(at(0));
     let dkim = DkimSpec::default();
-    let both = step(&wish(&dkim), &[old.clone(), new.clone()], at(DAY));
+    let both = step(&desired_keys(&dkim), &[old.clone(), new.clone()], at(DAY));
     assert_eq!(
         phase(both[0]),
         Some(KeyPhase::Active),
@@ -160,11 +160,11 @@ fn retiring_key_keeps_record_while_mail_is_in_transit() {
     );
     assert_eq!(phase(both[1]), Some(KeyPhase::Active));
     new.state.phase = KeyPhase::Active;
-    let both = step(&wish(&dkim), &[old.clone(), new], at(DAY));
+    let both = step(&desired_keys(&dkim), &[old.clone(), new], at(DAY));
     assert_eq!(phase(both[0]), Some(KeyPhase::Retiring));
 
     old.state.phase = KeyPhase::Retiring;
-    old.state.retiring = Some(at(0));
+    old.state.stopped_signing_at = Some(at(0));
     assert_eq!(next_phase(&old, 14 * DAY - 1), Some(KeyPhase::Retiring));
     assert_eq!(next_phase(&old, 14 * DAY), Some(KeyPhase::Retired));
     old.state.phase = KeyPhase::Retired;
@@ -175,20 +175,24 @@ fn retiring_key_keeps_record_while_mail_is_in_transit() {
 #[test]
 fn revoked_key_is_replaced_immediately() {
     let mut bad = key(KeyPhase::Active);
-    bad.state.active = Some(at(0));
+    bad.state.activated_at = Some(at(0));
     bad.revoked = true;
     let mut waiting = Key {
         created: at(100),
         selector: "pr20260601a".into(),
         ..key(KeyPhase::Published)
     };
-    waiting.state.published = Some(at(DAY));
+    waiting.state.published_at = Some(at(DAY));
     let dkim = DkimSpec::default();
-    let both = step(&wish(&dkim), &[bad.clone(), waiting.clone()], at(DAY));
+    let both = step(
+        &desired_keys(&dkim),
+        &[bad.clone(), waiting.clone()],
+        at(DAY),
+    );
     assert_eq!(phase(both[0]), Some(KeyPhase::Revoked));
     bad.state.phase = KeyPhase::Revoked;
-    bad.state.retiring = Some(at(DAY));
-    let both = step(&wish(&dkim), &[bad.clone(), waiting], at(DAY + 1));
+    bad.state.stopped_signing_at = Some(at(DAY));
+    let both = step(&desired_keys(&dkim), &[bad.clone(), waiting], at(DAY + 1));
     assert_eq!(
         phase(both[1]),
         Some(KeyPhase::Active),
@@ -197,7 +201,7 @@ fn revoked_key_is_replaced_immediately() {
     assert_eq!(next_phase(&bad, 31 * DAY - 1), Some(KeyPhase::Revoked));
     assert_eq!(next_phase(&bad, 31 * DAY), None);
     assert_eq!(
-        algorithms_to_generate(&wish(&dkim), &[bad.clone()], at(DAY)),
+        algorithms_to_generate(&desired_keys(&dkim), &[bad.clone()], at(DAY)),
         [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519]
     );
 
@@ -211,7 +215,7 @@ fn revoked_key_is_replaced_immediately() {
     };
     bad.imported = true;
     assert_eq!(
-        phase(step(&wish(&dkim), &[bad], at(400 * DAY))[0]),
+        phase(step(&desired_keys(&dkim), &[bad], at(400 * DAY))[0]),
         Some(KeyPhase::Revoked),
         "who is still named would come back as a good one"
     );
@@ -223,15 +227,15 @@ fn successor_is_generated_once_when_due_or_requested() {
         algorithms: vec![DkimAlgorithm::RSA2048],
         ..DkimSpec::default()
     };
-    let mut wish = wish(&dkim);
+    let mut wish = desired_keys(&dkim);
     assert_eq!(
         algorithms_to_generate(&wish, &[], at(0)),
         [DkimAlgorithm::RSA2048]
     );
     let mut first = key(KeyPhase::Active);
-    first.state.active = Some(at(0));
+    first.state.activated_at = Some(at(0));
     let due = 180 * DAY - 2 * 3600;
-    assert_eq!(super::due(&wish, &first), Some(at(due)));
+    assert_eq!(super::successor_due_at(&wish, &first), Some(at(due)));
     assert_eq!(
         algorithms_to_generate(&wish, &[first.clone()], at(due - 1)),
         []
@@ -264,7 +268,7 @@ fn successor_is_generated_once_when_due_or_requested() {
         []
     );
     wish.rotate = None;
-    wish.divisor = 86_400;
+    wish.clock_divisor = 86_400;
     assert_eq!(
         algorithms_to_generate(&wish, &[first], at(180)),
         [DkimAlgorithm::RSA2048]
@@ -274,7 +278,7 @@ fn successor_is_generated_once_when_due_or_requested() {
 #[test]
 fn mode_change_keeps_signing_until_new_keys_are_active() {
     let mut made = key(KeyPhase::Active);
-    made.state.active = Some(at(0));
+    made.state.activated_at = Some(at(0));
     let dkim = DkimSpec {
         mode: DkimMode::Imported,
         keys: vec![ImportedKey {
@@ -288,20 +292,20 @@ fn mode_change_keeps_signing_until_new_keys_are_active() {
         selector: "own".into(),
         ..key(KeyPhase::Pending)
     };
-    let both = step(&wish(&dkim), &[made.clone(), own.clone()], at(1));
+    let both = step(&desired_keys(&dkim), &[made.clone(), own.clone()], at(1));
     assert_eq!(
         (phase(both[0]), phase(both[1])),
         (Some(KeyPhase::Active), Some(KeyPhase::Published))
     );
     own.state.phase = KeyPhase::Active;
-    let both = step(&wish(&dkim), &[made.clone(), own], at(1));
+    let both = step(&desired_keys(&dkim), &[made.clone(), own], at(1));
     assert_eq!(phase(both[0]), Some(KeyPhase::Retiring));
     let off = DkimSpec {
         mode: DkimMode::Off,
         ..DkimSpec::default()
     };
     assert_eq!(
-        phase(step(&wish(&off), &[made], at(1))[0]),
+        phase(step(&desired_keys(&off), &[made], at(1))[0]),
         Some(KeyPhase::Retiring)
     );
 }
@@ -324,9 +328,9 @@ fn withdrawn_imported_key_signs_again_when_relisted() {
         selector: "own".into(),
         ..key(KeyPhase::Active)
     };
-    own.state.active = Some(at(0));
+    own.state.activated_at = Some(at(0));
     let once = |dkim: &DkimSpec, key: &Key, now: i64| match step(
-        &wish(dkim),
+        &desired_keys(dkim),
         std::slice::from_ref(key),
         at(now),
     )[0]
@@ -375,28 +379,28 @@ fn withdrawn_imported_key_signs_again_when_relisted() {
 #[derive(Clone, Debug)]
 struct Scenario {
     /// Seconds between two DNS checks.
-    pause: i64,
+    check_interval_seconds: i64,
     /// Seconds between generating a key and publishing its record.
-    delay: i64,
+    publish_delay_seconds: i64,
     /// Percentage of checks that get no response.
-    silent: u32,
+    no_response_percent: u32,
     /// Percentage of checks at which some nodes have not acknowledged the key.
-    slow: u32,
+    unacknowledged_percent: u32,
 }
 
 proptest! {
     #[test]
-    fn a_domain_signs_without_a_gap_for_years_and_no_record_goes_too_soon(
+    fn rotation_never_interrupts_signing_or_removes_records_early(
         pause in 600_i64..20_000, delay in 0_i64..(3 * DAY), silent in 0_u32..60, slow in 0_u32..60, seed: u64,
     ) {
-        let chance = Scenario { pause, delay, silent, slow };
+        let chance = Scenario { check_interval_seconds: pause, publish_delay_seconds: delay, no_response_percent: silent, unacknowledged_percent: slow };
         let mut random = seed | 1;
         let mut roll = |percent: u32| {
             random ^= random << 13; random ^= random >> 7; random ^= random << 17;
             random % 100 < u64::from(percent)
         };
         let dkim = DkimSpec { rotate_after_days: 30, ..DkimSpec::default() };
-        let wish = wish(&dkim);
+        let wish = desired_keys(&dkim);
         let mut keys: Vec<Key> = Vec::new();
         let mut signed = false;
         let mut last_signature: Vec<(String, Timestamp)> = Vec::new();
@@ -409,9 +413,9 @@ proptest! {
                 keys.push(Key { algorithm, selector, created: time, ..key(KeyPhase::Pending) });
             }
             for key in &mut keys {
-                let published = now >= key.created.as_second() + chance.delay;
-                key.record = if roll(chance.silent) { RecordStatus::Unknown } else if published { RecordStatus::Present } else { RecordStatus::Absent };
-                key.acknowledged = !roll(chance.slow);
+                let published = now >= key.created.as_second() + chance.publish_delay_seconds;
+                key.record = if roll(chance.no_response_percent) { RecordStatus::Unknown } else if published { RecordStatus::Present } else { RecordStatus::Absent };
+                key.acknowledged = !roll(chance.unacknowledged_percent);
             }
             let before = keys.clone();
             let next = step(&wish, &keys, time);
@@ -422,7 +426,7 @@ proptest! {
                         if state.phase == KeyPhase::Active && key.state.phase != KeyPhase::Active {
                             prop_assert_eq!(key.record, RecordStatus::Present);
                             prop_assert!(key.acknowledged);
-                            prop_assert!(age(key.state.published.expect("it was"), time) >= HOLD_MIN);
+                            prop_assert!(age(key.state.published_at.expect("it was"), time) >= PROPAGATION_DELAY_MIN);
                         }
                         after.push(Key { state, ..key });
                     }
@@ -446,7 +450,7 @@ proptest! {
                 prop_assert!(signing <= 2, "{signing} sign at once");
                 signed |= signing > 0;
             }
-            now += chance.pause;
+            now += chance.check_interval_seconds;
         }
         prop_assert!(signed && retired >= 2, "{retired} keys came to their end");
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{
-    AccountClaim, AccountRefusal, AccountState, Cluster, Document, Refusal, SenderDomains,
+    AccountClaim, AccountRefusal, AccountState, ClaimRejection, Cluster, Document, SenderDomains,
     SubmissionAccount, validate_accounts,
 };
 
-use super::compile::{Labels, admits, join_faults, named};
+use super::compile::{NamespaceLabels, admits, join_field_errors, resource_id};
 use super::secrets::SecretValue;
 use crate::conditions::{Reason, is_true};
 
@@ -21,7 +21,7 @@ pub type Problem = (Reason, String);
 
 /// The outcome of compiling one account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct AccountOutcome {
     /// The name that clients log in with.
     pub username: String,
     /// Why the account was rejected, in which case edge nodes do not get it.
@@ -35,76 +35,88 @@ pub struct Verdict {
 
 /// The compiled accounts of a cluster.
 #[derive(Default)]
-pub struct Accounts {
+pub struct CompiledAccounts {
     /// The account documents, whether changed or not.
     pub documents: Vec<Document>,
-    /// Keys of documents that nodes keep unchanged.
-    pub kept: BTreeSet<String>,
+    /// Keys of account documents that could not be built now, for which nodes keep their current
+    /// copy.
+    pub kept_keys: BTreeSet<String>,
     /// The outcome for each account, in input order.
-    pub verdicts: Vec<Verdict>,
+    pub outcomes: Vec<AccountOutcome>,
 }
 
 /// Compiles all accounts of a cluster. `domains` holds the owners of the accepted domains.
 /// `issuer_error` is the reason why ServiceAccount tokens cannot be verified, if any.
 pub fn compile(
-    home: Cluster<'_>,
-    labels: &Labels,
+    cluster: Cluster<'_>,
+    labels: &NamespaceLabels,
     domains: &SenderDomains,
     accounts: &[AccountLogin<'_>],
     issuer_error: Option<&String>,
-) -> Accounts {
+) -> CompiledAccounts {
     let none = AccountSecret::default();
     let secrets: Vec<&AccountSecret> = accounts
         .iter()
-        .map(|(_, found)| found.as_ref().and_then(SecretValue::value).unwrap_or(&none))
+        .map(|(_, secret_value)| {
+            secret_value
+                .as_ref()
+                .and_then(SecretValue::value)
+                .unwrap_or(&none)
+        })
         .collect();
     let usernames: Vec<String> = accounts
         .iter()
         .zip(&secrets)
-        .map(|((account, found), secret)| username(account, found.as_ref(), secret))
+        .map(|((account, secret_value), secret)| username(account, secret_value.as_ref(), secret))
         .collect();
-    // An account that is not admitted does not reserve its username.
-    let is_admitted = |account: &SubmissionAccount| admits(home, labels, namespace(account));
+    // An account from a namespace that the cluster does not allow does not reserve its username.
+    let is_admitted = |account: &SubmissionAccount| admits(cluster, labels, namespace(account));
     let admitted = accounts.iter().zip(&usernames);
     let admitted = admitted.filter(|((account, _), _)| is_admitted(account));
     let claims: Vec<AccountClaim<'_>> = admitted
         .map(|((account, _), username)| claim(account, username))
         .collect();
     let mut judged = validate_accounts(domains, &claims).into_iter();
-    let mut all = Accounts::default();
-    for (((account, found), secret), username) in accounts.iter().zip(secrets).zip(usernames) {
+    let mut all = CompiledAccounts::default();
+    for (((account, secret_value), secret), username) in accounts.iter().zip(secrets).zip(usernames)
+    {
         let refusals = if is_admitted(account) {
             judged.next().unwrap_or_default()
         } else {
             let namespace = namespace(account).to_owned();
-            let refusal = Refusal::NamespaceNotAllowed { namespace };
+            let refusal = ClaimRejection::NamespaceNotAllowed { namespace };
             let trouble = (Reason::NamespaceNotAllowed, refusal.to_string());
-            all.verdicts.push(Verdict::refused(username, trouble));
+            all.outcomes
+                .push(AccountOutcome::rejected(username, trouble));
             continue;
         };
-        let mut verdict = all.compile_account(account, found.as_ref(), secret, username, &refusals);
+        let mut verdict =
+            all.compile_account(account, secret_value.as_ref(), secret, username, &refusals);
         if let Some(text) = issuer_error.filter(|_| account.spec.service_account_name.is_some()) {
             verdict.fault = Some((Reason::TokenIssuerUnknown, text.clone()));
         }
-        all.verdicts.push(verdict);
+        all.outcomes.push(verdict);
     }
     all
 }
 
-impl Accounts {
+impl CompiledAccounts {
     fn compile_account(
         &mut self,
         account: &SubmissionAccount,
-        found: Option<&SecretValue<AccountSecret>>,
+        secret_value: Option<&SecretValue<AccountSecret>>,
         secret: &AccountSecret,
         username: String,
         refusals: &[AccountRefusal],
-    ) -> Verdict {
-        let of = name_of(account);
+    ) -> AccountOutcome {
+        let of = resource_id_of(account);
         let document = match encode::submission_account(of, &account.spec, secret) {
             Ok(document) => document,
             Err(faults) => {
-                return Verdict::refused(username, (Reason::Invalid, join_faults(&faults)));
+                return AccountOutcome::rejected(
+                    username,
+                    (Reason::Invalid, join_field_errors(&faults)),
+                );
             }
         };
         let name_refusal = refusals.iter().find(|one| one.blocks_publishing());
@@ -113,31 +125,32 @@ impl Accounts {
         let sender_refusal =
             sender_refusal.filter(|_| refusals.len() >= account.spec.senders.len());
         if let Some(refusal) = name_refusal.or(sender_refusal) {
-            return Verdict::refused(username, trouble(refusal));
+            return AccountOutcome::rejected(username, refusal_problem(refusal));
         }
-        let unread = found.and_then(SecretValue::fault);
+        let unread = secret_value.and_then(SecretValue::error_message);
         let unread = unread.map(|text| (Reason::SecretUnreadable, text.to_owned()));
         let key = document.key.to_string();
         let is_active = account.spec.state == AccountState::Active;
-        match found {
-            // The passwords are unknown here, so nodes keep their copy. A suspension is still sent.
+        match secret_value {
+            // The Secret has never been read, so nodes keep their current copy of the account. A
+            // suspended account is still sent.
             Some(SecretValue::Unreadable(_, None)) if is_active => {
-                self.kept.insert(key.clone());
+                self.kept_keys.insert(key.clone());
             }
             _ => self.documents.push(document),
         }
-        Verdict {
+        AccountOutcome {
             username,
             refusal: None,
-            fault: unread.or_else(|| refusals.first().map(trouble)),
+            fault: unread.or_else(|| refusals.first().map(refusal_problem)),
             document: Some(key),
         }
     }
 }
 
-impl Verdict {
-    fn refused(username: String, refusal: Problem) -> Verdict {
-        Verdict {
+impl AccountOutcome {
+    fn rejected(username: String, refusal: Problem) -> AccountOutcome {
+        AccountOutcome {
             username,
             refusal: Some(refusal),
             fault: None,
@@ -146,7 +159,7 @@ impl Verdict {
     }
 }
 
-fn trouble(refusal: &AccountRefusal) -> Problem {
+fn refusal_problem(refusal: &AccountRefusal) -> Problem {
     let reason = match refusal {
         AccountRefusal::UsernameConflict { .. } => Reason::UsernameConflict,
         AccountRefusal::UsernameNotAllowed { .. } => Reason::UsernameNotAllowed,
@@ -160,18 +173,18 @@ fn trouble(refusal: &AccountRefusal) -> Problem {
 /// that has never been read.
 fn username(
     account: &SubmissionAccount,
-    found: Option<&SecretValue<AccountSecret>>,
+    secret_value: Option<&SecretValue<AccountSecret>>,
     secret: &AccountSecret,
 ) -> String {
     let status = account.status.as_ref();
     let known = status.and_then(|status| status.username.clone());
-    match (found, known) {
+    match (secret_value, known) {
         (Some(SecretValue::Unreadable(_, None)), Some(known))
             if account.spec.username.is_none() =>
         {
             known
         }
-        _ => encode::account_username(name_of(account), &account.spec, secret),
+        _ => encode::account_username(resource_id_of(account), &account.spec, secret),
     }
 }
 
@@ -179,9 +192,9 @@ fn namespace(account: &SubmissionAccount) -> &str {
     account.metadata.namespace.as_deref().unwrap_or_default()
 }
 
-fn name_of(account: &SubmissionAccount) -> ResourceId<'_> {
+fn resource_id_of(account: &SubmissionAccount) -> ResourceId<'_> {
     let meta = &account.metadata;
-    named(
+    resource_id(
         meta.namespace.as_deref(),
         meta.name.as_deref(),
         meta.generation,

@@ -30,13 +30,13 @@ fn secret(password: &str) -> AccountSecret {
     }
 }
 
-fn good(account: &SubmissionAccount) -> AccountLogin<'_> {
-    (account, Some(SecretValue::Good(secret("one"))))
+fn with_readable_secret(account: &SubmissionAccount) -> AccountLogin<'_> {
+    (account, Some(SecretValue::Valid(secret("one"))))
 }
 
-/// Compiles accounts in a cluster where `shop` owns shop.test and its subdomains, `other` owns
-/// other.test, and `stranger` is not admitted.
-fn compiled(accounts: &[AccountLogin<'_>]) -> Accounts {
+/// Compiles accounts in a cluster where namespace `shop` owns shop.test and its subdomains, `other`
+/// owns other.test, and `stranger` is not an allowed namespace.
+fn compile_accounts(accounts: &[AccountLogin<'_>]) -> CompiledAccounts {
     let in_list = json!({"key": "kubernetes.io/metadata.name", "operator": "In", "values": ["shop", "other"]});
     let selector = json!({"matchExpressions": [in_list]});
     let access = json!({"allowedNamespaces": {"from": "Selector", "selector": selector}});
@@ -63,13 +63,13 @@ fn compiled(accounts: &[AccountLogin<'_>]) -> Accounts {
     compile(home, &labels.into(), &domains, accounts, None)
 }
 
-fn refusals(all: &Accounts) -> Vec<Option<Reason>> {
-    let verdicts = all.verdicts.iter();
+fn refusals(all: &CompiledAccounts) -> Vec<Option<Reason>> {
+    let verdicts = all.outcomes.iter();
     let refusals = verdicts.map(|verdict| verdict.refusal.as_ref().map(|(reason, _)| *reason));
     refusals.collect()
 }
 
-fn body(all: &Accounts) -> AccountBody {
+fn only_document_body(all: &CompiledAccounts) -> AccountBody {
     assert_eq!(all.documents.len(), 1);
     AccountBody::decode(all.documents[0].body.clone()).expect("its own")
 }
@@ -91,8 +91,8 @@ fn an_account_sends_from_domains_of_its_own_namespace_only() {
         json!({"senders": ["other.test", "shop.test"]}),
     );
     let stranger = account("stranger", "any", 1, json!({}));
-    let all = [&own, &below, &thief, &half, &stranger].map(good);
-    let all = compiled(&all);
+    let all = [&own, &below, &thief, &half, &stranger].map(with_readable_secret);
+    let all = compile_accounts(&all);
     let refused = [
         None,
         None,
@@ -114,7 +114,7 @@ fn an_account_sends_from_domains_of_its_own_namespace_only() {
             "SubmissionAccount/other/half"
         ]
     );
-    let fault = all.verdicts[3].fault.as_ref().expect("one does not count");
+    let fault = all.outcomes[3].fault.as_ref().expect("one does not count");
     assert_eq!(fault.0, Reason::SenderNotAllowed);
     assert!(fault.1.contains("shop.test"), "{}", fault.1);
 }
@@ -128,43 +128,47 @@ fn older_account_wins_username_conflict() {
         10,
         json!({"username": "web", "senders": ["other.test"]}),
     );
-    let all = compiled(&[good(&young), good(&old)]);
+    let all = compile_accounts(&[with_readable_secret(&young), with_readable_secret(&old)]);
     assert_eq!(refusals(&all), [Some(Reason::UsernameConflict), None]);
-    // An account that is not admitted does not reserve its username.
+    // An account from a namespace that the cluster does not allow does not reserve its username.
     let stranger = account("stranger", "c", 1, json!({"username": "web"}));
-    let all = compiled(&[good(&old), good(&stranger)]);
+    let all = compile_accounts(&[with_readable_secret(&old), with_readable_secret(&stranger)]);
     assert_eq!(refusals(&all), [None, Some(Reason::NamespaceNotAllowed)]);
-    assert_eq!(all.verdicts[0].username, "web");
+    assert_eq!(all.outcomes[0].username, "web");
 }
 
 #[test]
 fn unreadable_secret_keeps_password_and_deleted_one_revokes_it() {
     let own = account("shop", "own", 1, json!({}));
     let unread = |former| Some(SecretValue::Unreadable("has no `password`".into(), former));
-    let all = compiled(&[(&own, unread(Some(secret("one"))))]);
-    assert_eq!(body(&all), body(&compiled(&[good(&own)])));
-    let fault = all.verdicts[0].fault.clone().expect("it is said");
+    let all = compile_accounts(&[(&own, unread(Some(secret("one"))))]);
+    assert_eq!(
+        only_document_body(&all),
+        only_document_body(&compile_accounts(&[with_readable_secret(&own)]))
+    );
+    let fault = all.outcomes[0].fault.clone().expect("it is said");
     assert_eq!(
         fault,
         (Reason::SecretUnreadable, "has no `password`".into())
     );
 
-    // This process never read the Secret, but an earlier one may have.
-    let all = compiled(&[(&own, unread(None))]);
+    // This operator process never read the Secret, but an earlier one may have, so nodes must keep
+    // their copy.
+    let all = compile_accounts(&[(&own, unread(None))]);
     assert!(all.documents.is_empty());
-    assert!(all.kept.contains("SubmissionAccount/shop/own"));
+    assert!(all.kept_keys.contains("SubmissionAccount/shop/own"));
 
-    let gone = Some(SecretValue::Gone("there is no Secret login".into()));
-    let all = compiled(&[(&own, gone)]);
-    assert!(body(&all).verifiers.is_empty() && all.kept.is_empty());
-    assert!(all.verdicts[0].fault.is_some());
+    let gone = Some(SecretValue::Missing("there is no Secret login".into()));
+    let all = compile_accounts(&[(&own, gone)]);
+    assert!(only_document_body(&all).verifiers.is_empty() && all.kept_keys.is_empty());
+    assert!(all.outcomes[0].fault.is_some());
 }
 
 #[test]
 fn suspension_applies_despite_unreadable_secret() {
     let own = account("shop", "own", 1, json!({"state": "Suspended"}));
-    let all = compiled(&[(&own, Some(SecretValue::Unreadable("no".into(), None)))]);
-    assert!(body(&all).suspended && all.kept.is_empty());
+    let all = compile_accounts(&[(&own, Some(SecretValue::Unreadable("no".into(), None)))]);
+    assert!(only_document_body(&all).suspended && all.kept_keys.is_empty());
 }
 
 #[test]
@@ -176,7 +180,7 @@ fn username_from_secret_is_kept_while_unreadable() {
     });
     let young = account("shop", "young", 2, json!({"username": "web"}));
     let unread = Some(SecretValue::Unreadable("no".into(), None));
-    let all = compiled(&[(&own, unread), good(&young)]);
+    let all = compile_accounts(&[(&own, unread), with_readable_secret(&young)]);
     assert_eq!(refusals(&all), [None, Some(Reason::UsernameConflict)]);
 }
 
@@ -185,9 +189,9 @@ fn an_account_with_verifiers_of_its_own_needs_no_secret() {
     let verifier = secret("one").verifiers[0].to_string();
     let own = json!({"secretName": null, "verifiers": [verifier]});
     let own = account("shop", "own", 1, own);
-    let all = compiled(&[(&own, None)]);
-    assert_eq!(body(&all).verifiers, [verifier]);
-    assert_eq!(all.verdicts[0].fault, None);
+    let all = compile_accounts(&[(&own, None)]);
+    assert_eq!(only_document_body(&all).verifiers, [verifier]);
+    assert_eq!(all.outcomes[0].fault, None);
 }
 
 #[test]
@@ -210,10 +214,11 @@ fn an_older_account_cannot_take_a_username_that_is_in_use() {
     young.status = Some(status("Web", true));
     let renamed = json!({"username": "web", "senders": ["other.test"]});
     let mut old = account("other", "b", 10, renamed);
-    // The status right after the rename, and after the rejection was written.
+    // Check the older account with both statuses: right after its rename, and after the rejection
+    // was written.
     for before in [status("printer", true), status("web", false)] {
         old.status = Some(before);
-        let all = compiled(&[good(&old), good(&young)]);
+        let all = compile_accounts(&[with_readable_secret(&old), with_readable_secret(&young)]);
         assert_eq!(refusals(&all), [Some(Reason::UsernameConflict), None]);
     }
 }

@@ -8,9 +8,9 @@ use resource::{
     CA_FILE, CaBundle, DeliveryPool, DocumentKey, DocumentKind, RelayDomain, encode, read_ca_bundle,
 };
 
-use super::compile::{Compiled, named};
+use super::compile::{CompiledConfig, resource_id};
 use super::logins::{MAX_CONCURRENT_READS, SecretName, SecretReferences};
-use super::secrets::{SecretCache, SecretRequest, SecretValue, made};
+use super::secrets::{SecretCache, SecretRequest, SecretValue, read_cached};
 use crate::context::Context;
 
 /// The result of reading each CA Secret.
@@ -21,34 +21,43 @@ pub type CaBundles = BTreeMap<SecretName, SecretValue<CaBundle>>;
 struct BundleCache(SecretCache<CaBundle>);
 
 /// Returns the CA Secrets that a domain references.
-pub fn of_domain(domain: &RelayDomain) -> Vec<SecretName> {
+pub fn domain_ca_secrets(domain: &RelayDomain) -> Vec<SecretName> {
     let namespace = domain.metadata.namespace.clone().unwrap_or_default();
     let names = domain.spec.ca_secrets();
     names.map(|name| (namespace.clone(), name.into())).collect()
 }
 
 /// Returns the CA Secrets that a pool references.
-pub fn of_pool(pool: &DeliveryPool) -> Vec<SecretName> {
+pub fn pool_ca_secrets(pool: &DeliveryPool) -> Vec<SecretName> {
     let namespace = pool.metadata.namespace.clone().unwrap_or_default();
     let names = pool.spec.ca_secrets();
     names.map(|name| (namespace.clone(), name.into())).collect()
 }
 
-/// Reads the Secrets of pools and accepted domains.
-pub async fn read(context: &Context, cluster: &str, naming: &SecretReferences<'_>) -> CaBundles {
+/// Reads the CA Secrets that the delivery pools and accepted domains reference.
+pub async fn read(
+    context: &Context,
+    cluster: &str,
+    references: &SecretReferences<'_>,
+) -> CaBundles {
     let mut names = BTreeSet::new();
     names.extend(
-        naming
-            .accepted
+        references
+            .accepted_domains
             .values()
-            .flat_map(|domain| of_domain(domain)),
+            .flat_map(|domain| domain_ca_secrets(domain)),
     );
-    names.extend(naming.pools.iter().flat_map(|pool| of_pool(pool)));
+    names.extend(
+        references
+            .pools
+            .iter()
+            .flat_map(|pool| pool_ca_secrets(pool)),
+    );
     let cache = context.cache::<BundleCache>();
     let mut before = cache.0.take(cluster);
     let reads = names.into_iter().map(|name: SecretName| {
-        let place = format!("{}/{}", name.0, name.1);
-        let former = before.remove(&place);
+        let cache_key = format!("{}/{}", name.0, name.1);
+        let former = before.remove(&cache_key);
         async move {
             let wanted = SecretRequest {
                 namespace: &name.0,
@@ -59,8 +68,8 @@ pub async fn read(context: &Context, cluster: &str, naming: &SecretReferences<'_
                 let file = secret.data.as_ref().and_then(|data| data.get(CA_FILE));
                 read_ca_bundle(file.map(|file| &*file.0)).map_err(|error| error.to_string())
             };
-            let made = made(context, former, wanted, make).await;
-            (name, place, made)
+            let made = read_cached(context, former, wanted, make).await;
+            (name, cache_key, made)
         }
     });
     let reads: Vec<_> = reads.collect();
@@ -69,29 +78,29 @@ pub async fn read(context: &Context, cluster: &str, naming: &SecretReferences<'_
         .collect()
         .await;
     let (mut bundles, mut known) = (CaBundles::new(), HashMap::new());
-    for (name, place, made) in read {
-        bundles.insert(name, made.found.clone());
-        known.insert(place, made);
+    for (name, cache_key, made) in read {
+        bundles.insert(name, made.value.clone());
+        known.insert(cache_key, made);
     }
     cache.0.store(cluster, known);
     bundles
 }
 
 /// Adds the bundles' config documents. If a Secret is unreadable, nodes keep their current copy.
-pub fn add(bundles: &CaBundles, pools: &[&DeliveryPool], compiled: &mut Compiled) {
+pub fn add_documents(bundles: &CaBundles, pools: &[&DeliveryPool], compiled: &mut CompiledConfig) {
     for ((namespace, secret), found) in bundles {
         let of_pool = pools.iter().any(|pool| {
             pool.metadata.namespace.as_ref() == Some(namespace)
                 && pool.spec.egress.ca_secret_name.as_ref() == Some(secret)
         });
         if let Some(bundle) = found.value() {
-            let of = named(Some(namespace), Some(secret), None);
+            let of = resource_id(Some(namespace), Some(secret), None);
             compiled
                 .documents
                 .push(encode::ca_bundle(of, bundle, of_pool));
         } else if matches!(found, SecretValue::Unreadable(..)) {
             let key = DocumentKey::new(DocumentKind::CaBundle, namespace, secret);
-            compiled.kept.insert(key.to_string());
+            compiled.kept_keys.insert(key.to_string());
         }
     }
     compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));

@@ -10,11 +10,11 @@ use resource::{Catalog, Documents, RelayCluster, RelayClusterSpec};
 use serde_json::json;
 
 use super::*;
-use crate::config::compile::{self, AcceptedDomains, Labels};
+use crate::config::compile::{self, AcceptedDomains, NamespaceLabels};
 use crate::config::logins::tests::context;
 
-/// Returns a mock API server. Every Secret in the namespace `large` is too large, and `absent` has
-/// none.
+/// Returns a client of a mock API server. Every Secret in the namespace `large` is too large, and
+/// the namespace `absent` has no Secrets.
 fn api_server() -> Client {
     let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
     let pem = rpc::pki::make_ca("test", now, life)
@@ -55,30 +55,33 @@ async fn bundles_are_namespaced_and_bad_ones_block_no_others() {
     let mut pool = DeliveryPool::new("out", spec.expect("a pool"));
     pool.metadata.namespace = Some("mail".into());
     let cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
-    let (labels, pools) = (Labels::new(), [&pool]);
-    let naming = SecretReferences {
-        home: compile::home(&cluster),
+    let (labels, pools) = (NamespaceLabels::new(), [&pool]);
+    let references = SecretReferences {
+        cluster: compile::cluster_access(&cluster),
         labels: &labels,
         accounts: &[],
-        accepted: &accepted,
+        accepted_domains: &accepted,
         pools: &pools,
     };
-    let bundles = read(&context(api_server()), "mail/postroad", &naming).await;
-    let faults: Vec<&str> = bundles.values().filter_map(SecretValue::fault).collect();
+    let bundles = read(&context(api_server()), "mail/postroad", &references).await;
+    let faults: Vec<&str> = bundles
+        .values()
+        .filter_map(SecretValue::error_message)
+        .collect();
     assert_eq!(faults.len(), 2, "{faults:?}");
     assert!(faults[0].contains("there is no Secret ca"), "{faults:?}");
     assert!(faults[1].contains("more than 32 KiB"), "{faults:?}");
 
-    let mut compiled = Compiled {
+    let mut compiled = CompiledConfig {
         documents: Vec::new(),
-        kept: BTreeSet::new(),
-        verdicts: Vec::new(),
+        kept_keys: BTreeSet::new(),
+        domain_outcomes: Vec::new(),
         keys: Vec::new(),
         accounts: Vec::new(),
         lacks_sealing_key: false,
     };
-    add(&bundles, &pools, &mut compiled);
-    assert_eq!(Vec::from_iter(&compiled.kept), ["CaBundle/large/ca"]);
+    add_documents(&bundles, &pools, &mut compiled);
+    assert_eq!(Vec::from_iter(&compiled.kept_keys), ["CaBundle/large/ca"]);
     let mut node = Documents::default();
     let sent = compiled
         .documents

@@ -6,19 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use resource::encode::{self, DkimKeyInfo, FieldErrors, ResourceId, ResourceSource};
 use resource::seal::Sealed;
 use resource::{
-    Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind, DomainClaim,
-    KeyPhase, OutboundSpec, Refusal, RelayCluster, RelayDomain, SenderDomains,
+    ClaimRejection, Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind,
+    DomainClaim, KeyPhase, OutboundSpec, RelayCluster, RelayDomain, SenderDomains,
     resolve_domain_claims,
 };
 
-use super::accounts::{self, AccountLogin, Verdict};
+use super::accounts::{self, AccountLogin, AccountOutcome};
 use super::issuer::Issuer;
 use super::logins::{self, Credentials, SecretName};
 use super::secrets::SecretValue;
 use crate::conditions::is_true;
 
 /// Labels of namespaces, by name.
-pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
+pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
 
 /// All resources of a cluster, as input to the compiler.
 #[derive(Clone, Copy)]
@@ -27,10 +27,11 @@ pub struct CompileInput<'a> {
     pub cluster: &'a RelayCluster,
     /// The domains that reference the cluster.
     pub domains: &'a [&'a RelayDomain],
-    /// The outcome for each domain, in the same order ([`judge_domains`]).
-    pub judged: &'a [Result<Document, Refusal>],
+    /// The config document or rejection reason for each entry of `domains`, in the same order, as
+    /// returned by [`validate_domains`].
+    pub domain_results: &'a [Result<Document, ClaimRejection>],
     /// Labels of the domains' and accounts' namespaces.
-    pub labels: &'a Labels,
+    pub labels: &'a NamespaceLabels,
     /// Signing keys of the domains.
     pub keys: &'a [SealedKey<'a>],
     /// The accounts that reference the cluster.
@@ -41,23 +42,24 @@ pub struct CompileInput<'a> {
     pub credentials: &'a Credentials,
     /// The issuer of ServiceAccount tokens, if any account uses a ServiceAccount.
     pub issuer: Option<&'a SecretValue<Issuer>>,
-    /// Whether a sealing key is available.
+    /// Whether the sealing key, which encrypts secrets sent to the nodes, is available.
     pub has_sealing_key: bool,
 }
 
 /// The compiled config documents and the outcome for each resource.
-pub struct Compiled {
+pub struct CompiledConfig {
     /// The documents, sorted by key.
     pub documents: Vec<Document>,
     /// Keys of documents that could not be built now. Nodes must keep their current copies.
-    pub kept: BTreeSet<String>,
+    pub kept_keys: BTreeSet<String>,
     /// For each domain, in input order: its document key, or why it was rejected.
-    pub verdicts: Vec<Result<String, Refusal>>,
+    pub domain_outcomes: Vec<Result<String, ClaimRejection>>,
     /// For each signing key, in input order: its document key, or `None` if nodes do not get it.
     pub keys: Vec<Option<String>>,
     /// The outcome for each account, in input order.
-    pub accounts: Vec<Verdict>,
-    /// Whether something needs encrypting but no sealing key is available.
+    pub accounts: Vec<AccountOutcome>,
+    /// Whether a secret must be encrypted for the nodes but the cluster's sealing key is
+    /// unavailable.
     pub lacks_sealing_key: bool,
 }
 
@@ -73,9 +75,10 @@ pub struct SealedKey<'a> {
 pub enum SealOutcome {
     /// The encrypted key, ready to send.
     Sealed(Sealed),
-    /// No sealing key is available. Nodes keep their current copy, or all mail would go unsigned.
+    /// The cluster's encryption (sealing) key is unavailable. Nodes keep their current copy of the
+    /// DKIM key, because otherwise all mail would go unsigned.
     KeepExisting,
-    /// The Secret lacks the key, or no node should have it.
+    /// The DKIM key is not sent: its Secret lacks the key, or no node should have it.
     Nothing,
 }
 
@@ -87,7 +90,7 @@ pub fn is_distributed(key: &DkimKey) -> bool {
 }
 
 /// Returns the cluster's namespace and access rules, for admission checks.
-pub fn home(cluster: &RelayCluster) -> Cluster<'_> {
+pub fn cluster_access(cluster: &RelayCluster) -> Cluster<'_> {
     Cluster {
         namespace: cluster.metadata.namespace.as_deref().unwrap_or_default(),
         access: &cluster.spec.access,
@@ -95,28 +98,31 @@ pub fn home(cluster: &RelayCluster) -> Cluster<'_> {
 }
 
 /// Returns whether the cluster accepts RelayDomains and accounts from `namespace`.
-pub fn admits(home: Cluster<'_>, labels: &Labels, namespace: &str) -> bool {
+pub fn admits(home: Cluster<'_>, labels: &NamespaceLabels, namespace: &str) -> bool {
     let none = BTreeMap::new();
-    resource::admits(home, namespace, labels.get(namespace).unwrap_or(&none))
+    resource::is_namespace_allowed(home, namespace, labels.get(namespace).unwrap_or(&none))
 }
 
 /// Returns each domain's config document, or why it was rejected, in input order.
-pub fn judge_domains(
+pub fn validate_domains(
     home: Cluster<'_>,
     domains: &[&RelayDomain],
-    labels: &Labels,
-) -> Vec<Result<Document, Refusal>> {
+    labels: &NamespaceLabels,
+) -> Vec<Result<Document, ClaimRejection>> {
     let none = BTreeMap::new();
     let claims: Vec<DomainClaim<'_>> = domains
         .iter()
         .map(|domain| claim(domain, labels, &none))
         .collect();
     let document = |domain: &RelayDomain| {
-        encode::relay_domain(name_of(domain), &domain.spec, ResourceSource::Kubernetes).map_err(
-            |faults| Refusal::Invalid {
-                text: join_faults(&faults),
-            },
+        encode::relay_domain(
+            resource_id_of(domain),
+            &domain.spec,
+            ResourceSource::Kubernetes,
         )
+        .map_err(|faults| ClaimRejection::Invalid {
+            text: join_field_errors(&faults),
+        })
     };
     let judged = domains.iter().zip(resolve_domain_claims(home, &claims));
     judged
@@ -128,16 +134,16 @@ pub fn judge_domains(
 pub type AcceptedDomains<'a> = BTreeMap<(&'a str, &'a str), &'a RelayDomain>;
 
 /// Returns the accepted domains. `judged` holds the outcome for each domain, in the same order.
-pub fn accepted<'a>(
+pub fn accepted_domains<'a>(
     domains: &[&'a RelayDomain],
-    judged: &[Result<Document, Refusal>],
+    judged: &[Result<Document, ClaimRejection>],
 ) -> AcceptedDomains<'a> {
     let judged = domains.iter().zip(judged);
     let counts = judged.filter(|(_, verdict)| verdict.is_ok());
     counts
         .map(|(domain, _)| {
-            let of = name_of(domain);
-            ((of.namespace, of.name), *domain)
+            let id = resource_id_of(domain);
+            ((id.namespace, id.name), *domain)
         })
         .collect()
 }
@@ -146,7 +152,7 @@ pub fn accepted<'a>(
 ///
 /// # Errors
 /// Fails if the RelayCluster itself is invalid. Nothing is sent in that case.
-pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
+pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors> {
     let CompileInput {
         cluster,
         domains,
@@ -154,7 +160,7 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
         keys,
         ..
     } = declared;
-    let own = named(
+    let own = resource_id(
         cluster.metadata.namespace.as_deref(),
         cluster.metadata.name.as_deref(),
         cluster.metadata.generation,
@@ -166,12 +172,12 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
     let wildcards = domains
         .iter()
         .any(|domain| domain.spec.domain.starts_with('*'));
-    for (domain, verdict) in domains.iter().zip(declared.judged) {
+    for (domain, verdict) in domains.iter().zip(declared.domain_results) {
         if let Err(refusal) = verdict
             && refusal.reserves_domain()
         {
-            let held =
-                encode::placeholder_domain(name_of(domain), &domain.spec).filter(|_| wildcards);
+            let held = encode::placeholder_domain(resource_id_of(domain), &domain.spec)
+                .filter(|_| wildcards);
             documents.extend(held.map(into_reservation));
         }
         verdicts.push(verdict.clone().map(|document| {
@@ -180,19 +186,19 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
             key
         }));
     }
-    let accepted = accepted(domains, declared.judged);
+    let accepted = accepted_domains(domains, declared.domain_results);
     let mut kept = BTreeSet::new();
     let used = keys.iter().map(|key| {
         let outbound = signing_outbound(key.object, &accepted)?;
-        let of = named(
+        let id = resource_id(
             key.object.metadata.namespace.as_deref(),
             key.object.metadata.name.as_deref(),
             key.object.metadata.generation,
         );
-        let name = DocumentKey::new(DocumentKind::DkimKey, of.namespace, of.name).to_string();
+        let name = DocumentKey::new(DocumentKind::DkimKey, id.namespace, id.name).to_string();
         match &key.sealed {
             SealOutcome::Sealed(sealed) => {
-                documents.push(signing_key(of, key.object, outbound, sealed.clone()));
+                documents.push(dkim_key_document(id, key.object, outbound, sealed.clone()));
             }
             SealOutcome::KeepExisting => {
                 kept.insert(name.clone());
@@ -203,19 +209,21 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
     });
     let used: Vec<Option<String>> = used.collect();
     let owners = accepted.iter();
-    let owners = SenderDomains::new(owners.map(|((of, _), domain)| (*of, &domain.spec)));
-    let issuer = declared.issuer.map(|found| token_issuer(own, found));
+    let owners = SenderDomains::new(owners.map(|((id, _), domain)| (*id, &domain.spec)));
+    let issuer = declared
+        .issuer
+        .map(|found| token_issuer_document(own, found));
     let fault = issuer.as_ref().and_then(|issuer| issuer.as_ref().err());
     let fault = fault.map(ToString::to_string);
     let accounts = accounts::compile(
-        home(cluster),
+        cluster_access(cluster),
         labels,
         &owners,
         declared.accounts,
         fault.as_ref(),
     );
     documents.extend(accounts.documents);
-    kept.extend(accounts.kept);
+    kept.extend(accounts.kept_keys);
     match issuer {
         Some(Ok(issuer)) => documents.push(issuer),
         Some(Err(_)) => {
@@ -224,7 +232,7 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
         }
         None => {}
     }
-    let needed = secrets_of(&accepted, declared.pools);
+    let needed = credential_secrets(&accepted, declared.pools);
     let mut named = declared.accounts.iter();
     let named = named.any(|(account, _)| account.spec.secret_name.is_some());
     let needs_seal = !kept.is_empty() || !needed.is_empty() || named;
@@ -237,12 +245,12 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
         );
     }
     documents.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(Compiled {
+    Ok(CompiledConfig {
         documents,
-        kept,
-        verdicts,
+        kept_keys: kept,
+        domain_outcomes: verdicts,
         keys: used,
-        accounts: accounts.verdicts,
+        accounts: accounts.outcomes,
         lacks_sealing_key: needs_seal && !declared.has_sealing_key,
     })
 }
@@ -262,27 +270,31 @@ enum IssuerError<'a> {
 ///
 /// # Errors
 /// Returns why the issuer is unknown. Nodes then keep their current copy.
-fn token_issuer<'a>(
-    of: ResourceId<'_>,
+fn token_issuer_document<'a>(
+    id: ResourceId<'_>,
     found: &'a SecretValue<Issuer>,
 ) -> Result<Document, IssuerError<'a>> {
-    let unread = || IssuerError::Unreadable(found.fault().unwrap_or_default());
+    let unread = || IssuerError::Unreadable(found.error_message().unwrap_or_default());
     let issuer = found.value().ok_or_else(unread)?;
-    let document = encode::token_issuer(of, &issuer.name, &issuer.jwks);
+    let document = encode::token_issuer(id, &issuer.name, &issuer.jwks);
     document.map_err(|faults| IssuerError::Invalid(FieldErrors(faults)))
 }
 
 /// Returns the Secrets with smart host credentials for the accepted domains and the pools.
-fn secrets_of(domains: &AcceptedDomains<'_>, pools: &[&DeliveryPool]) -> BTreeSet<SecretName> {
+fn credential_secrets(
+    domains: &AcceptedDomains<'_>,
+    pools: &[&DeliveryPool],
+) -> BTreeSet<SecretName> {
     let of_domains = domains.values();
-    let of_domains = of_domains.flat_map(|domain| logins::of_domain(domain));
-    let of_pools = pools.iter().flat_map(|pool| logins::of_pool(pool));
+    let of_domains = of_domains.flat_map(|domain| logins::domain_logins(domain));
+    let of_pools = pools.iter().flat_map(|pool| logins::pool_logins(pool));
     let all = of_domains.chain(of_pools);
     all.map(|(namespace, auth)| (namespace.to_owned(), auth.secret().to_owned()))
         .collect()
 }
 
-/// Adds the document for a smart host's Secret, or marks the existing document as kept.
+/// Adds the config document for a smart host's credential Secret. If the Secret cannot be read,
+/// adds its key to `kept`, so nodes keep their current copy.
 fn add_credential(
     (namespace, secret): &SecretName,
     found: Option<&SecretValue<Sealed>>,
@@ -290,10 +302,10 @@ fn add_credential(
     kept: &mut BTreeSet<String>,
 ) {
     match found {
-        Some(SecretValue::Gone(_)) => {}
-        Some(SecretValue::Good(sealed) | SecretValue::Unreadable(_, Some(sealed))) => {
-            let of = named(Some(namespace), Some(secret), None);
-            documents.push(encode::credential(of, sealed.clone()));
+        Some(SecretValue::Missing(_)) => {}
+        Some(SecretValue::Valid(sealed) | SecretValue::Unreadable(_, Some(sealed))) => {
+            let id = resource_id(Some(namespace), Some(secret), None);
+            documents.push(encode::credential(id, sealed.clone()));
         }
         Some(SecretValue::Unreadable(_, None)) | None => {
             let key = DocumentKey::new(DocumentKind::Credential, namespace, secret);
@@ -305,8 +317,9 @@ fn add_credential(
 /// Name suffix of a document that only reserves a domain name. No resource name can contain `~`.
 const RESERVATION_SUFFIX: &str = "~held";
 
-/// Gives a name reservation its own key, separate from the domain's document. That document is no
-/// longer declared, and is kept as retired while mail waits for it.
+/// Appends the reservation suffix to the key of a document that only reserves a rejected domain's
+/// name. This keeps it from replacing the domain's previous document, which nodes retain while
+/// queued mail needs it.
 fn into_reservation(mut held: Document) -> Document {
     held.key.name += RESERVATION_SUFFIX;
     held
@@ -318,7 +331,7 @@ pub fn is_reservation(key: &DocumentKey) -> bool {
 }
 
 /// Builds a `ResourceId` from an object's metadata.
-pub fn named<'a>(
+pub fn resource_id<'a>(
     namespace: Option<&'a str>,
     name: Option<&'a str>,
     generation: Option<i64>,
@@ -332,15 +345,15 @@ pub fn named<'a>(
     }
 }
 
-/// Joins faults into one message.
-pub fn join_faults(faults: &[encode::FieldError]) -> String {
+/// Joins field validation errors into one message.
+pub fn join_field_errors(faults: &[encode::FieldError]) -> String {
     let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
     texts.join("; ")
 }
 
-fn name_of(domain: &RelayDomain) -> ResourceId<'_> {
+fn resource_id_of(domain: &RelayDomain) -> ResourceId<'_> {
     let meta = &domain.metadata;
-    named(
+    resource_id(
         meta.namespace.as_deref(),
         meta.name.as_deref(),
         meta.generation,
@@ -349,7 +362,7 @@ fn name_of(domain: &RelayDomain) -> ResourceId<'_> {
 
 fn claim<'a>(
     domain: &'a RelayDomain,
-    labels: &'a Labels,
+    labels: &'a NamespaceLabels,
     none: &'a BTreeMap<String, String>,
 ) -> DomainClaim<'a> {
     let namespace = domain.metadata.namespace.as_deref().unwrap_or_default();
@@ -362,7 +375,8 @@ fn claim<'a>(
         labels: labels.get(namespace).unwrap_or(none),
         spec: &domain.spec,
         // The domain name is immutable, so an earlier verification still applies.
-        proven: seen.is_some_and(|status| is_true(&status.conditions, "OwnershipVerified")),
+        ownership_verified: seen
+            .is_some_and(|status| is_true(&status.conditions, "OwnershipVerified")),
     }
 }
 
@@ -385,8 +399,8 @@ pub fn signing_outbound<'a>(
 }
 
 /// Builds the config document of a DKIM key. The key signs only in the `Active` phase.
-fn signing_key(
-    of: ResourceId<'_>,
+fn dkim_key_document(
+    id: ResourceId<'_>,
     object: &DkimKey,
     outbound: &OutboundSpec,
     sealed: Sealed,
@@ -399,7 +413,7 @@ fn signing_key(
         active: phase == Some(KeyPhase::Active),
         has_smart_hosts: !outbound.smart_hosts.is_empty(),
     };
-    encode::dkim_key(of, &used, sealed)
+    encode::dkim_key(id, &used, sealed)
 }
 
 #[cfg(test)]

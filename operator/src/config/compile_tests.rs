@@ -46,15 +46,15 @@ fn sealed() -> SealOutcome {
     })
 }
 
-fn compiled(domains: &[&RelayDomain], keys: &[DkimKey]) -> Compiled {
-    compiled_as(domains, keys, sealed)
+fn compile_domains(domains: &[&RelayDomain], keys: &[DkimKey]) -> CompiledConfig {
+    compile_with_seal_outcome(domains, keys, sealed)
 }
 
-fn compiled_as(
+fn compile_with_seal_outcome(
     domains: &[&RelayDomain],
     keys: &[DkimKey],
     sealed: fn() -> SealOutcome,
-) -> Compiled {
+) -> CompiledConfig {
     let keys: Vec<SealedKey<'_>> = keys
         .iter()
         .map(|object| SealedKey {
@@ -66,8 +66,12 @@ fn compiled_as(
     let declared = CompileInput {
         cluster: &cluster,
         domains,
-        judged: &judge_domains(home(&cluster), domains, &Labels::new()),
-        labels: &Labels::new(),
+        domain_results: &validate_domains(
+            cluster_access(&cluster),
+            domains,
+            &NamespaceLabels::new(),
+        ),
+        labels: &NamespaceLabels::new(),
         keys: &keys,
         accounts: &[],
         pools: &[],
@@ -78,7 +82,7 @@ fn compiled_as(
     compile(declared).expect("a good cluster")
 }
 
-fn names(compiled: &Compiled) -> Vec<String> {
+fn document_keys(compiled: &CompiledConfig) -> Vec<String> {
     compiled
         .documents
         .iter()
@@ -111,9 +115,9 @@ fn rejected_domain_and_its_keys_are_not_sent() {
         key(&second, "two", KeyPhase::Active),
         key(&wide, "three", KeyPhase::Active),
     ];
-    let compiled = compiled(&[&first, &second, &wide], &keys);
+    let compiled = compile_domains(&[&first, &second, &wide], &keys);
     assert_eq!(
-        names(&compiled),
+        document_keys(&compiled),
         [
             "RelayCluster/mail/postroad",
             "RelayDomain/a/first",
@@ -121,12 +125,12 @@ fn rejected_domain_and_its_keys_are_not_sent() {
         ]
     );
     assert!(matches!(
-        compiled.verdicts[1],
-        Err(Refusal::DomainConflict { .. })
+        compiled.domain_outcomes[1],
+        Err(ClaimRejection::DomainConflict { .. })
     ));
     assert!(matches!(
-        compiled.verdicts[2],
-        Err(Refusal::NetworkNotAllowed { .. })
+        compiled.domain_outcomes[2],
+        Err(ClaimRejection::NetworkNotAllowed { .. })
     ));
     assert_eq!(compiled.keys, [Some("DkimKey/a/one".into()), None, None]);
 }
@@ -144,7 +148,7 @@ fn key_distribution_follows_its_phase() {
         (KeyPhase::Revoked, None),
         (KeyPhase::Failed, None),
     ] {
-        let made = compiled(&[&owner], &[key(&owner, "s", phase)]);
+        let made = compile_domains(&[&owner], &[key(&owner, "s", phase)]);
         let document = made
             .documents
             .iter()
@@ -159,7 +163,7 @@ fn key_distribution_follows_its_phase() {
     let mut revoked = key(&owner, "s", KeyPhase::Active);
     revoked.spec.revoked = Some(true);
     assert_eq!(
-        compiled(&[&owner], &[revoked]).keys,
+        compile_domains(&[&owner], &[revoked]).keys,
         [None],
         "before its phase says so"
     );
@@ -170,7 +174,7 @@ fn key_distribution_follows_its_phase() {
         json!({"domain": "own.test", "outbound": {"dkim": {"mode": "Off"}}}),
     );
     assert_eq!(
-        compiled(&[&off], &[key(&off, "s", KeyPhase::Active)]).keys,
+        compile_domains(&[&off], &[key(&off, "s", KeyPhase::Active)]).keys,
         [None]
     );
 }
@@ -186,21 +190,21 @@ fn without_sealing_key_nodes_keep_only_live_keys() {
         key(&owner, "t", KeyPhase::Retiring),
         revoked,
     ];
-    let made = compiled_as(&[&owner], &keys, || SealOutcome::KeepExisting);
+    let made = compile_with_seal_outcome(&[&owner], &keys, || SealOutcome::KeepExisting);
     assert_eq!(
-        names(&made),
+        document_keys(&made),
         ["RelayCluster/mail/postroad", "RelayDomain/a/own"]
     );
-    let kept: Vec<&str> = made.kept.iter().map(String::as_str).collect();
+    let kept: Vec<&str> = made.kept_keys.iter().map(String::as_str).collect();
     assert_eq!(kept, ["DkimKey/a/s"]);
     assert_eq!(made.keys, [Some("DkimKey/a/s".into()), None, None]);
-    let unreadable = compiled_as(&[&owner], &keys, || SealOutcome::Nothing);
+    let unreadable = compile_with_seal_outcome(&[&owner], &keys, || SealOutcome::Nothing);
     assert!(
-        unreadable.kept.is_empty(),
+        unreadable.kept_keys.is_empty(),
         "no other key signs in its place"
     );
     assert_eq!(unreadable.keys, [None, None, None]);
-    assert!(compiled(&[&owner], &keys).kept.is_empty());
+    assert!(compile_domains(&[&owner], &keys).kept_keys.is_empty());
 }
 
 #[test]
@@ -210,10 +214,14 @@ fn a_key_of_another_tenant_that_names_the_domain_is_not_sent() {
     stranger.metadata.namespace = Some("b".into());
     let mut liar = key(&owner, "t", KeyPhase::Active);
     liar.spec.domain = "other.test".into();
-    assert_eq!(compiled(&[&owner], &[stranger, liar]).keys, [None, None]);
+    assert_eq!(
+        compile_domains(&[&owner], &[stranger, liar]).keys,
+        [None, None]
+    );
 }
 
-/// Otherwise `*` could send as a domain that was rejected only for a wrong network.
+/// A rejected domain's name must stay reserved. Otherwise the wildcard domain `*` could send as a
+/// domain that was rejected only for a wrong network.
 #[test]
 fn rejected_domain_is_reserved_against_wildcards() {
     use resource::document::DomainBody;
@@ -229,7 +237,7 @@ fn rejected_domain_is_reserved_against_wildcards() {
         5,
         json!({"domain": "wide.test", "outbound": {"networks": ["192.0.2.0/24"]}}),
     );
-    let made = compiled(&[&all, &wide], &[]);
+    let made = compile_domains(&[&all, &wide], &[]);
     let held = made.documents.iter().find(|one| is_reservation(&one.key));
     let body: DomainBody =
         prost::Message::decode(held.expect("it is sent").body.clone()).expect("its own");
@@ -238,7 +246,7 @@ fn rejected_domain_is_reserved_against_wildcards() {
         ("wide.test", "b")
     );
     assert!(body.inbound.is_none() && body.outbound.is_none());
-    assert!(made.verdicts[0].is_ok() && made.verdicts[1].is_err());
+    assert!(made.domain_outcomes[0].is_ok() && made.domain_outcomes[1].is_err());
 }
 
 /// The name reservation must not replace the document that routes the domain's mail.
@@ -257,13 +265,14 @@ fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
         let spec = json!({"domain": "shop.test", "inbound": inbound, "outbound": outbound});
         domain("b", "shop", 5, spec)
     };
-    let good = compiled(&[&all, &of_networks(json!(["10.1.0.0/16"]))], &[]);
+    let good = compile_domains(&[&all, &of_networks(json!(["10.1.0.0/16"]))], &[]);
     let live = good.documents.iter();
     let mut live = live.filter(|one| one.key.to_string() == "RelayDomain/b/shop");
     let live = live.next().expect("it is sent");
-    let bad = compiled(&[&all, &of_networks(json!(["192.0.2.0/24"]))], &[]);
-    assert!(bad.verdicts[1].is_err());
-    // The sync retires documents that are no longer declared.
+    let bad = compile_domains(&[&all, &of_networks(json!(["192.0.2.0/24"]))], &[]);
+    assert!(bad.domain_outcomes[1].is_err());
+    // Simulate the config sync, which keeps a document that is no longer declared as "retired" for
+    // queued mail.
     assert!(bad.documents.iter().all(|one| one.key != live.key));
     let retired = retire(live.key.clone(), 2, &live.body, 7).expect("it is read");
     let mut documents = Documents::default();
@@ -298,16 +307,20 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
     let found = |found: SecretValue<Sealed>, has_seal: bool| {
         let name = |namespace: &str, secret: &str| (namespace.to_owned(), secret.to_owned());
         let credentials = Credentials::from([
-            (name("a", "good"), SecretValue::Good(sealed.clone())),
-            (name("a", "refused"), SecretValue::Good(sealed.clone())),
+            (name("a", "good"), SecretValue::Valid(sealed.clone())),
+            (name("a", "refused"), SecretValue::Valid(sealed.clone())),
             (name("mail", "pool"), found),
         ]);
         let cluster = cluster();
         let declared = CompileInput {
             cluster: &cluster,
             domains: &[&good, &refused],
-            judged: &judge_domains(home(&cluster), &[&good, &refused], &Labels::new()),
-            labels: &Labels::new(),
+            domain_results: &validate_domains(
+                cluster_access(&cluster),
+                &[&good, &refused],
+                &NamespaceLabels::new(),
+            ),
+            labels: &NamespaceLabels::new(),
             keys: &[],
             accounts: &[],
             pools: &[&pool],
@@ -316,9 +329,9 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
             has_sealing_key: has_seal,
         };
         let compiled = compile(declared).expect("a good cluster");
-        let sent = names(&compiled).into_iter();
+        let sent = document_keys(&compiled).into_iter();
         let sent: Vec<String> = sent.filter(|key| key.starts_with("Credential")).collect();
-        let kept: Vec<String> = compiled.kept.iter().cloned().collect();
+        let kept: Vec<String> = compiled.kept_keys.iter().cloned().collect();
         (sent, kept, compiled.lacks_sealing_key)
     };
     let (own, of_pool) = (
@@ -327,7 +340,7 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
     );
     let both = vec![own.clone(), of_pool.clone()];
     assert_eq!(
-        found(SecretValue::Good(sealed.clone()), true),
+        found(SecretValue::Valid(sealed.clone()), true),
         (both, vec![], false)
     );
     let unread = SecretValue::Unreadable("no".into(), None);
@@ -340,7 +353,7 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
         (vec![own.clone()], vec![of_pool], true)
     );
     assert_eq!(
-        found(SecretValue::Gone("no".into()), true),
+        found(SecretValue::Missing("no".into()), true),
         (vec![own], vec![], false)
     );
 }
@@ -356,8 +369,12 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
         let declared = CompileInput {
             cluster: &cluster,
             domains: &[&own],
-            judged: &judge_domains(home(&cluster), &[&own], &Labels::new()),
-            labels: &Labels::new(),
+            domain_results: &validate_domains(
+                cluster_access(&cluster),
+                &[&own],
+                &NamespaceLabels::new(),
+            ),
+            labels: &NamespaceLabels::new(),
             keys: &[],
             accounts: &[(&account, None)],
             pools: &[],
@@ -373,11 +390,11 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
         name: "https://kubernetes.default.svc".into(),
         jwks: jwks.to_string(),
     };
-    let good = made(Some(&SecretValue::Good(issuer)));
-    assert!(names(&good).contains(&key) && good.kept.is_empty());
+    let good = made(Some(&SecretValue::Valid(issuer)));
+    assert!(document_keys(&good).contains(&key) && good.kept_keys.is_empty());
     assert_eq!(good.accounts[0].fault, None);
     let unknown = made(Some(&SecretValue::Unreadable("no answer".into(), None)));
-    assert!(!names(&unknown).contains(&key) && unknown.kept.contains(&key));
+    assert!(!document_keys(&unknown).contains(&key) && unknown.kept_keys.contains(&key));
     let fault = unknown.accounts[0].fault.as_ref().expect("it is said");
     assert_eq!(fault.1, "no answer");
     assert!(!unknown.lacks_sealing_key);

@@ -14,8 +14,8 @@ use crate::context::Context;
 
 /// The API server's OpenID discovery path. Every ServiceAccount may read this and the keys, unless
 /// the ClusterRole `system:service-account-issuer-discovery` was removed.
-const DISCOVERY: &str = "/.well-known/openid-configuration";
-const KEYS: &str = "/openid/v1/jwks";
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+const JWKS_PATH: &str = "/openid/v1/jwks";
 /// How long the issuer is cached. New keys are published before anything is signed with them.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
@@ -33,13 +33,13 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Cache of the most recently read issuer.
 #[derive(Debug, Default)]
-pub struct LastIssuer(Mutex<CachedIssuer>);
+pub struct IssuerCache(Mutex<CachedIssuer>);
 
 #[derive(Clone, Debug, Default)]
 struct CachedIssuer {
     issuer: Option<(Instant, Issuer)>,
-    /// The time and error of a read that failed since.
-    failed: Option<(Instant, String)>,
+    /// The time and error of the last failed read, if none has succeeded since.
+    last_failure: Option<(Instant, String)>,
 }
 
 #[derive(Deserialize)]
@@ -49,16 +49,16 @@ struct Discovery {
 
 /// Returns the token issuer of this Kubernetes cluster.
 pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
-    let cache = context.cache::<LastIssuer>();
+    let cache = context.cache::<IssuerCache>();
     let last = &cache.0;
     let former = last.lock().clone();
     let fresh = former.issuer.as_ref();
     if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < CACHE_TTL) {
-        return SecretValue::Good(issuer.clone());
+        return SecretValue::Valid(issuer.clone());
     }
     let known = former.issuer.map(|(_, issuer)| issuer);
     if let Some((_, text)) = former
-        .failed
+        .last_failure
         .filter(|(failed_at, _)| failed_at.elapsed() < RETRY_BACKOFF)
     {
         return SecretValue::Unreadable(text, known);
@@ -68,12 +68,12 @@ pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
     match read {
         Ok(issuer) => {
             last.issuer = Some((Instant::now(), issuer.clone()));
-            last.failed = None;
-            SecretValue::Good(issuer)
+            last.last_failure = None;
+            SecretValue::Valid(issuer)
         }
         Err(error) => {
             let text = format!("the API server does not say how its tokens are checked: {error}");
-            last.failed = Some((Instant::now(), text.clone()));
+            last.last_failure = Some((Instant::now(), text.clone()));
             SecretValue::Unreadable(text, known)
         }
     }
@@ -86,9 +86,9 @@ async fn read(client: &Client) -> Result<Issuer, kube::Error> {
         client.request_text(request).await
     };
     let discovery: Discovery =
-        serde_json::from_str(&get(DISCOVERY).await?).map_err(kube::Error::SerdeError)?;
+        serde_json::from_str(&get(DISCOVERY_PATH).await?).map_err(kube::Error::SerdeError)?;
     Ok(Issuer {
         name: discovery.issuer,
-        jwks: get(KEYS).await?,
+        jwks: get(JWKS_PATH).await?,
     })
 }

@@ -1,7 +1,7 @@
 //! Reads the Secrets of accounts and smart hosts for the nodes.
 //!
-//! Account passwords leave the operator only as verifiers. Smart host credentials are encrypted
-//! with the sealing key, like signing keys.
+//! Account passwords leave the operator only as verifiers (salted hashes). Smart host credentials
+//! are encrypted with the cluster's sealing key, like DKIM keys.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,9 +15,9 @@ use resource::seal::{
 use resource::{Cluster, DeliveryPool, RelayDomain, SmartHostAuth, SubmissionAccount};
 use sasl::{SALT_BYTES, Verifier};
 
-use super::compile::{self, AcceptedDomains, Labels};
+use super::compile::{self, AcceptedDomains, NamespaceLabels};
 use super::secrets::{
-    CachedSecret, SecretCache, SecretRequest, SecretValue, TextError, made, text,
+    CachedSecret, SecretCache, SecretRequest, SecretValue, TextError, read_cached, secret_text,
 };
 use crate::context::Context;
 use crate::index::smart_host_logins;
@@ -28,9 +28,9 @@ pub const MAX_CONCURRENT_READS: usize = 16;
 /// Maximum length of a username in characters, which is the limit of `status.username`.
 const USERNAME_CHARACTERS_MAX: usize = 254;
 /// Maximum size of a smart host's credentials in bytes, leaving room for encryption. The queue
-/// would reject a larger document, along with all other tenants' changes.
+/// would reject a larger config document, along with all other tenants' changes.
 const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_BYTES_MAX - 1024;
-/// Keys in the Secrets of accounts and smart hosts.
+/// The data keys in the Secrets of accounts and smart hosts.
 const PASSWORD: &str = "password";
 const PREVIOUS_PASSWORD: &str = "previousPassword";
 const USERNAME: &str = "username";
@@ -41,9 +41,9 @@ const REFRESH_TOKEN: &str = "refresh-token";
 
 /// Cached results of reading login Secrets, by cluster.
 #[derive(Default)]
-pub struct Logins {
+pub struct LoginSecretCaches {
     accounts: SecretCache<AccountSecret>,
-    credentials: SecretCache<Sealed>,
+    read_smart_host_credentials: SecretCache<Sealed>,
 }
 
 /// Namespace and name of a Secret.
@@ -54,9 +54,10 @@ pub type Credentials = BTreeMap<SecretName, SecretValue<Sealed>>;
 
 /// The cluster for which Secrets are read.
 pub struct SecretReader<'a> {
-    /// The cluster's cache key.
+    /// The string that identifies the cluster in the Secret caches.
     pub cluster: &'a str,
-    /// The cluster's sealing key, from which account salts are also derived.
+    /// The cluster's key for encrypting secrets sent to nodes. Account password salts are also
+    /// derived from it.
     pub sealing_key: Option<&'a SealingKey>,
     /// The id of the cluster's queue.
     pub cluster_id: Option<&'a [u8; 16]>,
@@ -65,13 +66,13 @@ pub struct SecretReader<'a> {
 /// The resources of a cluster that reference Secrets.
 pub struct SecretReferences<'a> {
     /// The cluster's namespace and access rules.
-    pub home: Cluster<'a>,
+    pub cluster: Cluster<'a>,
     /// Labels of the accounts' namespaces.
-    pub labels: &'a Labels,
+    pub labels: &'a NamespaceLabels,
     /// The accounts that reference the cluster.
     pub accounts: &'a [&'a SubmissionAccount],
     /// The accepted domains.
-    pub accepted: &'a AcceptedDomains<'a>,
+    pub accepted_domains: &'a AcceptedDomains<'a>,
     /// Delivery pools.
     pub pools: &'a [&'a DeliveryPool],
 }
@@ -81,7 +82,7 @@ impl SecretReferences<'_> {
     /// an account that is not admitted.
     pub fn admits(&self, account: &SubmissionAccount) -> bool {
         let namespace = account.metadata.namespace.as_deref();
-        compile::admits(self.home, self.labels, namespace.unwrap_or_default())
+        compile::admits(self.cluster, self.labels, namespace.unwrap_or_default())
     }
 }
 
@@ -97,26 +98,30 @@ pub async fn read_account_secrets(
         sealing_key,
         ..
     } = reader;
-    let cache = context.cache::<Logins>();
+    let cache = context.cache::<LoginSecretCaches>();
     let results = &cache.accounts;
     let mut before = results.take(cluster);
     let reads = references.accounts.iter().map(|account| {
         let (namespace, name) = crate::namespace_and_name(*account).unwrap_or_default();
         let cache_key = format!("{namespace}/{name}");
-        let former = before.remove(&cache_key);
+        let previous = before.remove(&cache_key);
         async move {
             let secret = account.spec.secret_name.as_deref();
             let secret = secret.filter(|_| references.admits(account))?;
             let Some(sealing_key) = sealing_key else {
-                return Some(SecretRead::skipped(cache_key, former, NO_SALT));
+                return Some(SecretRead::skipped(
+                    cache_key,
+                    previous,
+                    NO_SEALING_KEY_MESSAGE,
+                ));
             };
-            let wanted = SecretRequest {
+            let request = SecretRequest {
                 namespace,
                 secret,
                 inputs: format!("{secret} {}", sealing_key.id()),
             };
             let salt = sealing_key.salt(namespace, name);
-            let made = made(context, former, wanted, move |secret| {
+            let made = read_cached(context, previous, request, move |secret| {
                 parse_account_secret(secret, salt)
             })
             .await;
@@ -130,50 +135,52 @@ pub async fn read_account_secrets(
         .await;
     let mut known = HashMap::new();
     let read = read.into_iter();
-    let found = read.map(|read| Some(read?.remember(&mut known))).collect();
+    let found = read
+        .map(|read| Some(read?.store_in_cache(&mut known)))
+        .collect();
     results.store(cluster, known);
     found
 }
 
 /// Status message when there is no sealing key to derive salts from.
-const NO_SALT: &str = "the RelayCluster has no sealing key, and without it no password is taken over; see its condition ConfigSynced";
+const NO_SEALING_KEY_MESSAGE: &str = "the RelayCluster has no sealing key, and without it no password is taken over; see its condition ConfigSynced";
 /// Status message when credentials cannot be encrypted.
-const NO_SEAL: &str = "the RelayCluster has no sealing key or no queue, and without them no password reaches a node; see its condition ConfigSynced";
+const CANNOT_ENCRYPT_MESSAGE: &str = "the RelayCluster has no sealing key or no queue, and without them no password reaches a node; see its condition ConfigSynced";
 
 /// The result of reading one Secret.
 struct SecretRead<T> {
     /// The cache key, as `namespace/name`.
     cache_key: String,
     /// The cache entry for the next reconcile.
-    made: Option<CachedSecret<T>>,
-    found: SecretValue<T>,
+    cache_entry: Option<CachedSecret<T>>,
+    value: SecretValue<T>,
 }
 
 impl<T: Clone> SecretRead<T> {
     fn new(cache_key: String, made: CachedSecret<T>) -> SecretRead<T> {
-        let found = made.found.clone();
+        let found = made.value.clone();
         let made = Some(made);
         SecretRead {
             cache_key,
-            made,
-            found,
+            cache_entry: made,
+            value: found,
         }
     }
 
     /// Returns the result for a Secret that was not read, keeping the previous value.
     fn skipped(cache_key: String, made: Option<CachedSecret<T>>, reason: &str) -> SecretRead<T> {
-        let former = made.as_ref().and_then(|made| made.found.value());
-        let found = SecretValue::Unreadable(reason.into(), former.cloned());
+        let previous = made.as_ref().and_then(|made| made.value.value());
+        let found = SecretValue::Unreadable(reason.into(), previous.cloned());
         SecretRead {
             cache_key,
-            made,
-            found,
+            cache_entry: made,
+            value: found,
         }
     }
 
-    fn remember(self, known: &mut HashMap<String, CachedSecret<T>>) -> SecretValue<T> {
-        known.extend(self.made.map(|made| (self.cache_key, made)));
-        self.found
+    fn store_in_cache(self, known: &mut HashMap<String, CachedSecret<T>>) -> SecretValue<T> {
+        known.extend(self.cache_entry.map(|made| (self.cache_key, made)));
+        self.value
     }
 }
 
@@ -199,7 +206,7 @@ enum LoginSecretError {
          certificate"
     )]
     MissingCredentials,
-    /// The credentials would not fit in a document.
+    /// The credentials exceed the size limit of a config document.
     #[error(
         "holds more than {CREDENTIAL_BYTES_MAX} bytes of credentials; shorten its certificate \
          chain"
@@ -212,15 +219,15 @@ fn parse_account_secret(
     secret: &Secret,
     salt: [u8; SALT_BYTES],
 ) -> Result<AccountSecret, LoginSecretError> {
-    let password = text(secret, PASSWORD)?.ok_or(LoginSecretError::MissingPassword)?;
-    let username = text(secret, USERNAME)?;
+    let password = secret_text(secret, PASSWORD)?.ok_or(LoginSecretError::MissingPassword)?;
+    let username = secret_text(secret, USERNAME)?;
     if username
         .as_ref()
         .is_some_and(|name| name.chars().count() > USERNAME_CHARACTERS_MAX)
     {
         return Err(LoginSecretError::UsernameTooLong);
     }
-    let previous = text(secret, PREVIOUS_PASSWORD)?;
+    let previous = secret_text(secret, PREVIOUS_PASSWORD)?;
     let previous = previous.filter(|previous| *previous != password);
     let passwords = [Some(password), previous];
     let verifiers = passwords.iter().flatten();
@@ -236,14 +243,14 @@ fn parse_account_secret(
 pub type NamedLogin<'a> = (&'a str, &'a SmartHostAuth);
 
 /// Returns the logins of a pool's smart hosts that need a Secret.
-pub fn of_pool(pool: &DeliveryPool) -> impl Iterator<Item = NamedLogin<'_>> {
+pub fn pool_logins(pool: &DeliveryPool) -> impl Iterator<Item = NamedLogin<'_>> {
     let namespace = pool.metadata.namespace.as_deref().unwrap_or_default();
     let logins = smart_host_logins(pool).filter(|auth| !auth.uses_workload_identity());
     logins.map(move |auth| (namespace, auth))
 }
 
 /// Returns the logins of a domain's smart hosts.
-pub fn of_domain(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
+pub fn domain_logins(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
     let namespace = domain.metadata.namespace.as_deref().unwrap_or_default();
     let outbound = domain.spec.outbound.iter();
     let hosts = outbound.flat_map(|outbound| &outbound.smart_hosts);
@@ -263,36 +270,39 @@ pub async fn credentials(
         sealing_key,
         cluster_id,
     } = reader;
-    let of_domains = references.accepted.values();
-    let of_domains = of_domains.flat_map(|domain| of_domain(domain));
-    let of_pools = references.pools.iter().flat_map(|pool| of_pool(pool));
+    let of_domains = references.accepted_domains.values();
+    let of_domains = of_domains.flat_map(|domain| domain_logins(domain));
+    let of_pools = references.pools.iter().flat_map(|pool| pool_logins(pool));
     let named: BTreeSet<(&str, &str)> = of_domains
         .chain(of_pools)
         .map(|(namespace, auth)| (namespace, auth.secret()))
         .collect();
-    let cache = context.cache::<Logins>();
-    let results = &cache.credentials;
+    let cache = context.cache::<LoginSecretCaches>();
+    let results = &cache.read_smart_host_credentials;
     let mut before = results.take(cluster);
     let reads = named.into_iter().map(|(namespace, secret)| {
         let cache_key = format!("{namespace}/{secret}");
-        let former = before.remove(&cache_key);
+        let previous = before.remove(&cache_key);
         async move {
             let name = (namespace.to_owned(), secret.to_owned());
             let (Some(sealing_key), Some(cluster_id)) = (sealing_key, cluster_id) else {
-                return (name, SecretRead::skipped(cache_key, former, NO_SEAL));
+                return (
+                    name,
+                    SecretRead::skipped(cache_key, previous, CANNOT_ENCRYPT_MESSAGE),
+                );
             };
-            let wanted = SecretRequest {
+            let request = SecretRequest {
                 namespace,
                 secret,
                 inputs: format!("{} {cluster_id:?}", sealing_key.id()),
             };
             let (sealing_key, id, own) = (sealing_key.clone(), *cluster_id, name.clone());
             let seal = move |secret: &Secret| -> Result<Sealed, LoginSecretError> {
-                let body = credential(secret)?;
+                let body = parse_smart_host_secret(secret)?;
                 let bound = SealContext::credential(&id, &own.0, &own.1);
                 Ok(sealing_key.seal(bound, &body.encode_to_vec()))
             };
-            let made = made(context, former, wanted, seal).await;
+            let made = read_cached(context, previous, request, seal).await;
             (name, SecretRead::new(cache_key, made))
         }
     });
@@ -303,7 +313,7 @@ pub async fn credentials(
         .await;
     let mut known = HashMap::new();
     let read = read.into_iter();
-    let found = read.map(|(name, read)| (name, read.remember(&mut known)));
+    let found = read.map(|(name, read)| (name, read.store_in_cache(&mut known)));
     let found = found.collect();
     results.store(cluster, known);
     found
@@ -311,19 +321,22 @@ pub async fn credentials(
 
 /// Parses a smart host's Secret. If it has only a password or only a client secret, that value
 /// serves every login.
-fn credential(secret: &Secret) -> Result<SecretBody, LoginSecretError> {
+fn parse_smart_host_secret(secret: &Secret) -> Result<SecretBody, LoginSecretError> {
     let data = |key: &str| Some(&*secret.data.as_ref()?.get(key)?.0);
     let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
     let certificate = CertificateBody::read(data(certificate), data(key))?;
-    let refresh_token = text(secret, REFRESH_TOKEN)?;
-    let (password, client_secret) = match (text(secret, PASSWORD)?, text(secret, CLIENT_SECRET)?) {
+    let refresh_token = secret_text(secret, REFRESH_TOKEN)?;
+    let (password, client_secret) = match (
+        secret_text(secret, PASSWORD)?,
+        secret_text(secret, CLIENT_SECRET)?,
+    ) {
         (Some(password), client_secret) => (password, client_secret.unwrap_or_default()),
         (None, Some(client_secret)) => (client_secret, String::new()),
         (None, None) if certificate.is_some() || refresh_token.is_some() => Default::default(),
         (None, None) => return Err(LoginSecretError::MissingCredentials),
     };
     let body = SecretBody {
-        username: text(secret, USERNAME)?.unwrap_or_default(),
+        username: secret_text(secret, USERNAME)?.unwrap_or_default(),
         password,
         client_secret,
         certificate,

@@ -14,7 +14,7 @@ use resource::RelayCluster;
 use serde_json::json;
 
 use super::*;
-use crate::index::Index;
+use crate::index::ResourceIndex;
 
 fn secret(data: &[(&str, &str)]) -> Secret {
     let to_bytes = |text: &str| ByteString(text.as_bytes().into());
@@ -49,15 +49,16 @@ fn both_passwords_verify_and_verifiers_are_deterministic() {
 #[test]
 fn secret_can_hold_password_and_client_secret() {
     let read = |data: &[(&str, &str)]| {
-        let body = credential(&secret(data)).expect("it is good");
+        let body = parse_smart_host_secret(&secret(data)).expect("it is good");
         [body.username, body.password, body.client_secret]
     };
     let (one, two) = ((PASSWORD, "p"), (CLIENT_SECRET, "c"));
     assert_eq!(read(&[one, two, (USERNAME, "ann")]), ["ann", "p", "c"]);
-    // A single value serves every login, under either key.
+    // A lone password or client secret is stored as the password, which then serves both password
+    // and OAuth logins.
     assert_eq!(read(&[one]), ["", "p", ""]);
     assert_eq!(read(&[two]), ["", "c", ""]);
-    let fault = credential(&secret(&[(USERNAME, "ann")])).unwrap_err();
+    let fault = parse_smart_host_secret(&secret(&[(USERNAME, "ann")])).unwrap_err();
     assert!(
         fault.to_string().starts_with("has no `password`"),
         "{fault}"
@@ -66,13 +67,14 @@ fn secret_can_hold_password_and_client_secret() {
 
 #[test]
 fn a_refresh_token_needs_no_client_secret() {
-    let body = credential(&secret(&[("refresh-token", "1//token\n")])).expect("it is good");
+    let body =
+        parse_smart_host_secret(&secret(&[("refresh-token", "1//token\n")])).expect("it is good");
     assert_eq!([body.refresh_token, body.password], ["1//token", ""]);
 }
 
 /// An oversized username or credential would fail a write that other tenants depend on.
 #[test]
-fn a_secret_that_fits_no_document_or_status_is_refused() {
+fn oversized_username_or_credential_is_rejected() {
     let name = "a".repeat(USERNAME_CHARACTERS_MAX + 1);
     let account = |name: &str| {
         parse_account_secret(
@@ -93,7 +95,7 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
     let chain = |length: usize| {
         let chain = pair.certificate.repeat(length);
         let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
-        credential(&secret(&[(certificate, &chain), (key, &pair.key)]))
+        parse_smart_host_secret(&secret(&[(certificate, &chain), (key, &pair.key)]))
     };
     assert!(chain(5).is_ok());
     assert!(
@@ -102,7 +104,7 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
             .to_string()
             .contains("bytes of credentials")
     );
-    assert!(credential(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
+    assert!(parse_smart_host_secret(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
 }
 
 /// Returns a mock API server that serves any Secret and records the requested names.
@@ -120,13 +122,13 @@ fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
     Client::new(Router::new().route(secrets, get(give)), "default")
 }
 
-/// A context whose index is empty.
+/// Returns a controller context whose resource index is empty.
 pub fn context(client: Client) -> Context {
     let reporter = Reporter {
         controller: "test".into(),
         instance: None,
     };
-    let index = Index {
+    let index = ResourceIndex {
         domains: reflector::store().0,
         keys: reflector::store().0,
         accounts: reflector::store().0,
@@ -148,7 +150,8 @@ pub fn context(client: Client) -> Context {
     )
 }
 
-/// Otherwise a refused tenant could make the operator read a Secret and describe its contents.
+/// Secrets of rejected resources must not be read. Otherwise a rejected tenant could make the
+/// operator read a Secret and describe its contents.
 #[tokio::test]
 async fn secrets_of_rejected_resources_are_not_read() {
     let access = json!({"access": {"networks": ["10.0.0.0/8"], "domainOwnership": "Trust"}});
@@ -178,13 +181,13 @@ async fn secrets_of_rejected_resources_are_not_read() {
     ];
     let accounts: Vec<&SubmissionAccount> = accounts.iter().collect();
     let domains: Vec<&RelayDomain> = domains.iter().collect();
-    let (home, labels) = (compile::home(&cluster), Labels::new());
-    let judged = compile::judge_domains(home, &domains, &labels);
-    let naming = SecretReferences {
-        home,
+    let (home, labels) = (compile::cluster_access(&cluster), NamespaceLabels::new());
+    let judged = compile::validate_domains(home, &domains, &labels);
+    let references = SecretReferences {
+        cluster: home,
         labels: &labels,
         accounts: &accounts,
-        accepted: &compile::accepted(&domains, &judged),
+        accepted_domains: &compile::accepted_domains(&domains, &judged),
         pools: &[],
     };
     let key = SealingKey::new("1", &[1; 32]);
@@ -195,9 +198,9 @@ async fn secrets_of_rejected_resources_are_not_read() {
     };
     let requested = Arc::default();
     let context = context(api_server(&requested));
-    let found = read_account_secrets(&context, &reader, &naming).await;
-    assert!(matches!(found[..], [Some(SecretValue::Good(_)), None]));
-    let credentials = credentials(&context, &reader, &naming).await;
+    let found = read_account_secrets(&context, &reader, &references).await;
+    assert!(matches!(found[..], [Some(SecretValue::Valid(_)), None]));
+    let credentials = credentials(&context, &reader, &references).await;
     assert_eq!(credentials.len(), 1);
     let requested = requested.lock().clone();
     assert_eq!(Vec::from_iter(requested), ["mail/account", "mail/good"]);

@@ -1,6 +1,6 @@
 //! Configuration: which RelayDomains count, and how they reach the nodes of a cluster.
 //!
-//! Compiling is level-based: every time all domains of a cluster are judged anew ([`resource::judge`]), those that count and
+//! Compiling is level-based: every time all domains of a cluster are judged anew ([`resource::validate_sink`]), those that count and
 //! their signing keys are compiled to documents, what differs is written to the queue, and every domain is told its answer.
 //! What is refused reaches no node.
 //!
@@ -14,7 +14,7 @@
 //! push.rs      to the queue, what differs; quota.rs: how much one namespace may declare
 //! retire.rs    what stays of domains that are declared no more while mail waits
 //! progress.rs  which nodes have it; pure
-//! tell.rs      who is told; status.rs: what
+//! status_writer.rs      who is told; status.rs: what
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use crate::conditions::Reason;
 use crate::context::Context;
 use crate::error::Error;
-use crate::index::Index;
+use crate::index::ResourceIndex;
 use crate::names;
 use crate::pool::list_in_cluster;
 use crate::{namespace_and_name, pki};
@@ -54,13 +54,15 @@ mod seal;
 mod secrets;
 mod sinks;
 mod status;
-mod tell;
+mod status_writer;
 
-use compile::{AcceptedDomains, CompileInput, Compiled, Labels, SealOutcome, SealedKey};
+use compile::{
+    AcceptedDomains, CompileInput, CompiledConfig, NamespaceLabels, SealOutcome, SealedKey,
+};
 use logins::{SecretReader, SecretReferences};
 use push::{PushOutcome, StoredConfig};
 use quota::OverQuota;
-use tell::StatusWriter;
+use status_writer::StatusWriter;
 
 /// Interval at which all domains are re-evaluated when nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -72,15 +74,17 @@ const POLL_INTERVALS: [(Duration, Duration); 2] = [
     (Duration::from_secs(5), Duration::from_millis(100)),
     (Duration::from_secs(60), Duration::from_secs(1)),
 ];
-/// Poll interval after the last entry of `POLL_INTERVALS`.
+/// Poll interval for node acknowledgements once the change is older than every entry of
+/// `POLL_INTERVALS`.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Cache of each cluster's stored config, and of namespace labels.
 #[derive(Default)]
 pub struct PushCache {
-    known: Mutex<HashMap<String, StoredConfig>>,
-    /// The documents of the last write that succeeded. Unlike `known`, they survive an error.
-    written: Mutex<HashMap<String, Arc<[Document]>>>,
+    stored: Mutex<HashMap<String, StoredConfig>>,
+    /// The documents of each cluster's last successful write to the queue. Unlike `stored`, they
+    /// are kept after an error.
+    last_written: Mutex<HashMap<String, Arc<[Document]>>>,
     labels: Mutex<HashMap<String, CachedLabels>>,
 }
 
@@ -105,15 +109,16 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let pools: Vec<&DeliveryPool> = pools.iter().map(|pool| &**pool).collect();
     let of_domains = domains.iter().filter_map(|domain| domain.namespace());
     let of_accounts = accounts.iter().filter_map(|account| account.namespace());
-    let sinks = sinks::declared(&context, namespace, name);
+    let sinks = sinks::event_sinks_of(&context, namespace, name);
     let of_sinks = sinks.iter().filter_map(|sink| sink.namespace());
     let namespaces = of_domains.chain(of_accounts).chain(of_sinks).collect();
-    let labels = labels_of(&context, &cluster, namespaces).await?;
-    let queue = queue_of(&context, &cluster).await?;
+    let labels = namespace_labels(&context, &cluster, namespaces).await?;
+    let queue = find_queue_identity(&context, &cluster).await?;
     let sealing_key = seal::sealing_key(&context, namespace, name).await?;
     // Evaluate domains first, so that no Secret of a rejected domain is read.
-    let judged = compile::judge_domains(compile::home(&cluster), &domains, &labels);
-    let accepted = compile::accepted(&domains, &judged);
+    let domain_results =
+        compile::validate_domains(compile::cluster_access(&cluster), &domains, &labels);
+    let accepted = compile::accepted_domains(&domains, &domain_results);
     let sealed = sealed_keys(
         &context,
         sealing_key.as_ref(),
@@ -128,16 +133,16 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         sealing_key: sealing_key.as_ref(),
         cluster_id: queue.as_ref().map(|queue| &queue.id),
     };
-    let naming = SecretReferences {
-        home: compile::home(&cluster),
+    let references = SecretReferences {
+        cluster: compile::cluster_access(&cluster),
         labels: &labels,
         accounts: &accounts,
-        accepted: &accepted,
+        accepted_domains: &accepted,
         pools: &pools,
     };
-    let found = logins::read_account_secrets(&context, &reader, &naming).await;
-    let credentials = logins::credentials(&context, &reader, &naming).await;
-    let mut admitted = accounts.iter().filter(|account| naming.admits(account));
+    let found = logins::read_account_secrets(&context, &reader, &references).await;
+    let credentials = logins::credentials(&context, &reader, &references).await;
+    let mut admitted = accounts.iter().filter(|account| references.admits(account));
     let by_token = admitted.any(|account| account.spec.service_account_name.is_some());
     let issuer = if by_token {
         Some(issuer::issuer(&context).await)
@@ -149,7 +154,8 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         .copied()
         .filter(|key| compile::is_distributed(key))
         .collect();
-    // The cache is shared by all clusters, so prune it only if this cluster owns every key.
+    // The cache of encrypted DKIM keys is shared by all clusters, so prune it only if this cluster
+    // owns every key.
     if context.index.keys.len() == keys.len() {
         seal::prune_cache(&context, &sent);
     }
@@ -158,7 +164,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let declared = CompileInput {
         cluster: &cluster,
         domains: &domains,
-        judged: &judged,
+        domain_results: &domain_results,
         labels: &labels,
         keys: &sealed,
         accounts: &with_logins,
@@ -175,13 +181,15 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
             return Ok(Action::requeue(RESYNC_INTERVAL));
         }
     };
-    let bundles = ca_bundles::read(&context, &key, &naming).await;
-    ca_bundles::add(&bundles, &pools, &mut compiled);
-    let sinks = sinks::add(&context, &reader, &naming, sinks, &mut compiled).await;
+    let bundles = ca_bundles::read(&context, &key, &references).await;
+    ca_bundles::add_documents(&bundles, &pools, &mut compiled);
+    let sinks = sinks::add_documents(&context, &reader, &references, sinks, &mut compiled).await;
     let over_quota = OverQuota::measure(&compiled.documents, namespace);
     let pushed = match &queue {
-        Some(queue) => write(&context, &cluster, queue, &compiled, &over_quota).await,
-        None => Err(Error::NotYet("the cluster's queue is not there yet".into())),
+        Some(queue) => push_config(&context, &cluster, queue, &compiled, &over_quota).await,
+        None => Err(Error::DependencyPending(
+            "the cluster's queue is not there yet".into(),
+        )),
     };
     let status_writer = StatusWriter {
         context: &context,
@@ -194,11 +202,11 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         sinks: &sinks,
         compiled: &compiled,
         over_quota: &over_quota,
-        queue: queue.as_ref().map_or("", |queue| &queue.name),
+        queue_pool_name: queue.as_ref().map_or("", |queue| &queue.name),
     };
     let pushes = context.cache::<PushCache>();
     let written = {
-        let mut written = pushes.written.lock();
+        let mut written = pushes.last_written.lock();
         if pushed.is_ok() {
             written.insert(key.clone(), compiled.documents.as_slice().into());
         }
@@ -206,14 +214,14 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     };
     match pushed {
         Ok(pushed) => {
-            let changed = pushed.known.changed;
-            let waits = status_writer
+            let changed = pushed.stored.changed_at;
+            let nodes_pending = status_writer
                 .write_pushed(&pushed, cluster_id.as_deref())
                 .await?;
-            let mut known = pushes.known.lock();
-            known.insert(key, pushed.known);
-            Ok(Action::requeue(if waits {
-                pause(changed.elapsed())
+            let mut known = pushes.stored.lock();
+            known.insert(key, pushed.stored);
+            Ok(Action::requeue(if nodes_pending {
+                poll_interval(changed.elapsed())
             } else {
                 RESYNC_INTERVAL
             }))
@@ -231,27 +239,27 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     }
 }
 
-fn pause(since: Duration) -> Duration {
-    let mut waits = POLL_INTERVALS.iter();
-    waits
+fn poll_interval(since: Duration) -> Duration {
+    let mut nodes_pending = POLL_INTERVALS.iter();
+    nodes_pending
         .find(|(until, _)| since < *until)
         .map_or(SLOW_POLL_INTERVAL, |(_, pause)| *pause)
 }
 
 /// Returns all domains that reference the cluster, in any namespace.
-fn domains_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<RelayDomain>> {
+fn domains_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<RelayDomain>> {
     let mut found = index.domains.state();
     found.retain(|domain| {
         domain.metadata.deletion_timestamp.is_none()
             && cluster_of(domain) == (namespace.into(), cluster.into())
     });
-    // Sort, so that the same set always yields the same documents.
+    // Sort, so that the same set of domains always yields the same config documents.
     found.sort_by_key(|domain| (domain.namespace(), domain.name_any()));
     found
 }
 
 /// Returns the DKIM keys of these domains.
-fn keys_of(index: &Index, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
+fn keys_of(index: &ResourceIndex, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
     let owners: BTreeSet<(Option<String>, String)> = domains
         .iter()
         .map(|domain| (domain.namespace(), domain.name_any()))
@@ -263,7 +271,11 @@ fn keys_of(index: &Index, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
 }
 
 /// Returns all accounts that reference the cluster, in any namespace.
-fn accounts_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<SubmissionAccount>> {
+fn accounts_of(
+    index: &ResourceIndex,
+    namespace: &str,
+    cluster: &str,
+) -> Vec<Arc<SubmissionAccount>> {
     let mut found = index.accounts.state();
     found.retain(|account| {
         account.metadata.deletion_timestamp.is_none()
@@ -275,7 +287,7 @@ fn accounts_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<Submiss
 }
 
 /// Returns the cluster's delivery pools, including those being deleted, which still deliver.
-fn pools_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPool>> {
+fn pools_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPool>> {
     let mut found = index.pools.state();
     found.retain(|pool| {
         pool.metadata.namespace.as_deref() == Some(namespace)
@@ -302,7 +314,8 @@ async fn sealed_keys<'a>(
             {
                 match seal::seal(context, sealing_key, &queue.id, object).await {
                     Ok(made) => made.map_or(SealOutcome::Nothing, SealOutcome::Sealed),
-                    // One tenant's Secret must not hold up the configuration of all.
+                    // One tenant's unreadable Secret must not block the configuration of all
+                    // tenants.
                     Err(error) => {
                         let (namespace, key) = (object.namespace(), object.name_any());
                         tracing::warn!(namespace, key, %error, "cannot read a DKIM key");
@@ -333,12 +346,12 @@ pub fn resolve_cluster_ref(reference: &ClusterRef, own: Option<String>) -> (Stri
 
 /// Returns the labels of these namespaces. Empty unless the cluster admits namespaces by label
 /// selector.
-async fn labels_of(
+async fn namespace_labels(
     context: &Context,
     cluster: &RelayCluster,
     names: BTreeSet<String>,
-) -> Result<Labels, Error> {
-    let mut labels = Labels::new();
+) -> Result<NamespaceLabels, Error> {
+    let mut labels = NamespaceLabels::new();
     if cluster.spec.access.allowed_namespaces.from != NamespacesFrom::Selector {
         return Ok(labels);
     }
@@ -378,7 +391,7 @@ struct QueueIdentity {
     name: String,
 }
 
-async fn queue_of(
+async fn find_queue_identity(
     context: &Context,
     cluster: &RelayCluster,
 ) -> Result<Option<QueueIdentity>, Error> {
@@ -403,31 +416,33 @@ async fn queue_of(
     }))
 }
 
-async fn write(
+async fn push_config(
     context: &Context,
     cluster: &RelayCluster,
     queue: &QueueIdentity,
-    compiled: &Compiled,
+    compiled: &CompiledConfig,
     over_quota: &OverQuota,
 ) -> Result<PushOutcome, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let Some(ca) = pki::find_ca(&context.client, namespace, name).await? else {
-        return Err(Error::NotYet(format!("the CA of {name} is not there yet")));
+        return Err(Error::DependencyPending(format!(
+            "the CA of {name} is not there yet"
+        )));
     };
     let address = names::queue_service(&queue.name, namespace);
-    let client = context.queue(namespace, name, &address, &ca)?;
+    let client = context.queue_client(namespace, name, &address, &ca)?;
     let key = names::trust_domain(namespace, name);
     // Remove the cached state, because it is unreliable after an error.
     let known = {
         let pushes = context.cache::<PushCache>();
-        let mut known = pushes.known.lock();
+        let mut known = pushes.stored.lock();
         known.remove(&key)
     };
     push::push(
         &client,
         known,
         &compiled.documents,
-        &compiled.kept,
+        &compiled.kept_keys,
         over_quota,
     )
     .await

@@ -6,11 +6,11 @@ use proto::v1::ConfigNode;
 use resource::Audience;
 
 /// Maximum number of pending pods named in a status message.
-const NAMED_MAX: usize = 3;
+const LISTED_PODS_MAX: usize = 3;
 
 /// The ready pods by role, and their config acknowledgements.
 #[derive(Debug, Default)]
-pub struct Nodes {
+pub struct ReadyNodes {
     edge: BTreeSet<String>,
     delivery: BTreeSet<String>,
     acks: BTreeMap<String, ConfigNode>,
@@ -18,7 +18,7 @@ pub struct Nodes {
 
 /// The rollout progress of a config document.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum RolloutProgress {
     /// Every node that needs the document has it.
     Done,
     /// Some nodes lack the document. Holds a status message.
@@ -27,15 +27,19 @@ pub enum Progress {
     Rejected(String),
 }
 
-impl Nodes {
+impl ReadyNodes {
     /// Creates the view from the ready pods' names and the acknowledgements that the queue has
     /// received.
-    pub fn new(edge: BTreeSet<String>, delivery: BTreeSet<String>, acks: Vec<ConfigNode>) -> Nodes {
+    pub fn new(
+        edge: BTreeSet<String>,
+        delivery: BTreeSet<String>,
+        acks: Vec<ConfigNode>,
+    ) -> ReadyNodes {
         let acks = acks
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
-        Nodes {
+        ReadyNodes {
             edge,
             delivery,
             acks,
@@ -43,7 +47,7 @@ impl Nodes {
     }
 
     /// Returns the progress of a document written at `revision`, across the nodes in `audience`.
-    pub fn progress(&self, key: &str, revision: u64, audience: Audience) -> Progress {
+    pub fn progress(&self, key: &str, revision: u64, audience: Audience) -> RolloutProgress {
         let gets = |role| [Audience::All, role].contains(&audience);
         let delivery = self.delivery.iter().filter(|_| gets(Audience::Delivery));
         let edge = self.edge.iter().filter(|_| gets(Audience::Edge));
@@ -56,7 +60,7 @@ impl Nodes {
         pods: impl Iterator<Item = &'a String>,
         key: &str,
         revision: u64,
-    ) -> Progress {
+    ) -> RolloutProgress {
         let mut missing = Vec::new();
         let mut all = 0;
         for pod in pods {
@@ -72,20 +76,23 @@ impl Nodes {
             }
             let mut rejected = node.rejected.iter();
             if let Some(rejected) = rejected.find(|rejected| rejected.key == key) {
-                return Progress::Rejected(format!("{pod} cannot use it: {}", rejected.text));
+                return RolloutProgress::Rejected(format!(
+                    "{pod} cannot use it: {}",
+                    rejected.text
+                ));
             }
         }
         match missing.as_slice() {
-            [] if all == 0 => Progress::Waits("no node that should have it is ready".into()),
-            [] => Progress::Done,
+            [] if all == 0 => RolloutProgress::Waits("no node that should have it is ready".into()),
+            [] => RolloutProgress::Done,
             missing => {
                 let named = missing
                     .iter()
-                    .take(NAMED_MAX)
+                    .take(LISTED_PODS_MAX)
                     .copied()
                     .collect::<Vec<_>>()
                     .join(", ");
-                Progress::Waits(match missing.len().saturating_sub(NAMED_MAX) {
+                RolloutProgress::Waits(match missing.len().saturating_sub(LISTED_PODS_MAX) {
                     0 => format!("{named} did not say yet that it is in effect there"),
                     more => format!(
                         "{named} and {more} more did not say yet that it is in effect there"
@@ -138,27 +145,30 @@ mod tests {
             node("d1", 7, &["b"]),
             node("gone", 0, &[]),
         ];
-        let nodes = Nodes::new(set(&["e1"]), set(&["d1"]), acks);
-        assert_eq!(nodes.progress("a", 5, Audience::All), Progress::Done);
+        let nodes = ReadyNodes::new(set(&["e1"]), set(&["d1"]), acks);
+        assert_eq!(nodes.progress("a", 5, Audience::All), RolloutProgress::Done);
         assert!(
-            matches!(nodes.progress("a", 6, Audience::All), Progress::Waits(text) if text.starts_with("e1 "))
+            matches!(nodes.progress("a", 6, Audience::All), RolloutProgress::Waits(text) if text.starts_with("e1 "))
         );
         assert_eq!(
             nodes.progress("a", 6, Audience::Delivery),
-            Progress::Done,
+            RolloutProgress::Done,
             "edges do not get it"
         );
         assert!(matches!(
             nodes.progress("b", 5, Audience::All),
-            Progress::Rejected(_)
+            RolloutProgress::Rejected(_)
         ));
         assert_eq!(
             nodes.progress("b", 5, Audience::Edge),
-            Progress::Done,
+            RolloutProgress::Done,
             "delivery nodes do not get it"
         );
         assert!(
-            matches!(nodes.progress("b", 8, Audience::All), Progress::Waits(_)),
+            matches!(
+                nodes.progress("b", 8, Audience::All),
+                RolloutProgress::Waits(_)
+            ),
             "it spoke of the previous one"
         );
         assert_eq!(
@@ -170,19 +180,22 @@ mod tests {
             (2, 1, 2)
         );
 
-        let silent = Nodes::new(
+        let silent = ReadyNodes::new(
             set(&["e1", "e2"]),
             set(&["d1"]),
             vec![node("e1", 9, &[]), node("d1", 9, &[])],
         );
         assert!(
-            matches!(silent.progress("a", 1, Audience::All), Progress::Waits(_)),
+            matches!(
+                silent.progress("a", 1, Audience::All),
+                RolloutProgress::Waits(_)
+            ),
             "a ready pod that the queue does not know"
         );
-        let nobody = Nodes::new(set(&[]), set(&[]), vec![node("e1", 9, &[])]);
+        let nobody = ReadyNodes::new(set(&[]), set(&[]), vec![node("e1", 9, &[])]);
         assert!(matches!(
             nobody.progress("a", 1, Audience::All),
-            Progress::Waits(_)
+            RolloutProgress::Waits(_)
         ));
     }
 }

@@ -16,7 +16,7 @@ use crate::error::Error;
 /// apply`.
 const WRITER: &str = "operator";
 
-/// Metadata of a document stored in the queue.
+/// Metadata of a config document stored in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredDocument {
     sha256: Bytes,
@@ -26,7 +26,7 @@ pub struct StoredDocument {
     revision: u64,
 }
 
-/// The operator's documents as stored in the queue.
+/// The operator's config documents as stored in the queue.
 #[derive(Clone, Debug)]
 pub struct StoredConfig {
     revision: u64,
@@ -35,7 +35,7 @@ pub struct StoredConfig {
     /// Deleted domains that queued mail may still need.
     pub retired: Retirements,
     /// The time of the last write.
-    pub changed: Instant,
+    pub changed_at: Instant,
 }
 
 /// Maps a document key to a node that is too old for that document.
@@ -44,24 +44,27 @@ pub type OutdatedNodes = BTreeMap<String, OutdatedNode>;
 /// The result of a push: the stored config and the nodes' acknowledgements.
 pub struct PushOutcome {
     /// The documents now stored in the queue.
-    pub known: StoredConfig,
+    pub stored: StoredConfig,
     /// The revision of the whole config.
     pub revision: u64,
     /// The nodes that watch the config.
     pub nodes: Vec<ConfigNode>,
-    /// Documents with a setting that some node would ignore. Their previous versions stay.
+    /// Documents that were not written because they use a setting that an older node would ignore.
+    /// Their previous versions stay in the queue.
     pub outdated: OutdatedNodes,
 }
 
 impl StoredConfig {
     /// Returns the revision at which a document's current version was written.
     pub fn revision_of(&self, key: &str) -> Option<u64> {
-        self.documents.get(key).map(|held| held.revision)
+        self.documents
+            .get(key)
+            .map(|stored_document| stored_document.revision)
     }
 
     fn from_view(view: &ConfigView) -> StoredConfig {
         let own = view.documents.iter().filter(|one| one.writer == WRITER);
-        let held = |one: &proto::v1::ConfigListed| StoredDocument {
+        let stored_document = |one: &proto::v1::ConfigListed| StoredDocument {
             sha256: one.sha256.clone(),
             generation: one.generation,
             audience: one.audience,
@@ -69,9 +72,11 @@ impl StoredConfig {
         };
         StoredConfig {
             revision: view.writer_revision(WRITER),
-            documents: own.map(|one| (one.key.clone(), held(one))).collect(),
+            documents: own
+                .map(|one| (one.key.clone(), stored_document(one)))
+                .collect(),
             retired: Retirements::default(),
-            changed: Instant::now(),
+            changed_at: Instant::now(),
         }
     }
 
@@ -89,12 +94,16 @@ impl StoredConfig {
             .filter(|one| {
                 self.documents
                     .get(&one.key)
-                    .is_none_or(|held| !same(held, one))
+                    .is_none_or(|stored_document| !is_unchanged(stored_document, one))
             })
-            // Writing a retired document is how a domain is deleted.
-            .partition(|one| over_quota.refusal(&one.key).is_none() || self.retired.has(&one.key));
+            // Deleting a domain writes its retired document, so allow that write even if the
+            // namespace is over quota.
+            .partition(|one| {
+                over_quota.refusal(&one.key).is_none() || self.retired.contains(&one.key)
+            });
         let mut names: BTreeSet<String> = wanted.iter().map(|one| one.key.to_string()).collect();
-        // An account that cannot be updated is deleted, or it would survive its suspension.
+        // Delete an account whose update exceeds the quota. Otherwise it would stay usable after
+        // being suspended.
         let accounts = format!("{}/", DocumentKind::SubmissionAccount);
         for one in refused.iter().filter(|one| one.key.starts_with(&accounts)) {
             names.remove(&one.key);
@@ -112,29 +121,30 @@ impl StoredConfig {
 
     /// Returns `wanted` without the changes that some node would ignore, and one such node for each
     /// omitted change.
-    fn supported(
+    fn filter_supported(
         &self,
         wanted: &[Document],
         kept: &mut BTreeSet<String>,
         view: &ConfigView,
     ) -> (Vec<Document>, OutdatedNodes) {
-        let (mut supported, mut outdated) = (Vec::new(), OutdatedNodes::new());
+        let (mut filter_supported, mut outdated) = (Vec::new(), OutdatedNodes::new());
         for document in wanted {
             if let Some(needs) = Requirement::for_document(document)
                 && let Err(node) = view.check_setting(&needs.field, needs.feature_level)
             {
                 let key = document.key.to_string();
                 outdated.insert(key.clone(), node);
-                // Without any RelayCluster, nodes would also miss restrictions that they enforce.
+                // Write the first RelayCluster document anyway. Without one, nodes would also miss
+                // the restrictions that they do enforce.
                 let is_cluster = document.key.kind == DocumentKind::RelayCluster;
                 if !is_cluster || self.documents.contains_key(&key) {
                     kept.insert(key);
                     continue;
                 }
             }
-            supported.push(document.clone());
+            filter_supported.push(document.clone());
         }
-        (supported, outdated)
+        (filter_supported, outdated)
     }
 
     /// Records that `change` was written at `revision`.
@@ -143,21 +153,23 @@ impl StoredConfig {
             self.documents.remove(key);
         }
         for one in &change.upserts {
-            let held = StoredDocument {
+            let stored_document = StoredDocument {
                 sha256: one.sha256.clone(),
                 generation: one.generation,
                 audience: one.audience,
                 revision,
             };
-            self.documents.insert(one.key.clone(), held);
+            self.documents.insert(one.key.clone(), stored_document);
         }
         self.revision = revision;
-        self.changed = Instant::now();
+        self.changed_at = Instant::now();
     }
 }
 
-fn same(held: &StoredDocument, one: &ConfigDocument) -> bool {
-    held.sha256 == one.sha256 && held.generation == one.generation && held.audience == one.audience
+fn is_unchanged(stored_document: &StoredDocument, one: &ConfigDocument) -> bool {
+    stored_document.sha256 == one.sha256
+        && stored_document.generation == one.generation
+        && stored_document.audience == one.audience
 }
 
 fn to_wire(document: &Document) -> ConfigDocument {
@@ -176,15 +188,15 @@ fn to_wire(document: &Document) -> ConfigDocument {
     }
 }
 
-/// Writes the changed documents and fetches the nodes' acknowledgements. `known` is the state after
-/// the previous push. Without it, the state is read from the queue. Documents in `kept` stay
+/// Writes the changed documents and fetches the nodes' acknowledgements. `stored` is the state
+/// after the previous push. Without it, the state is read from the queue. Documents in `kept` stay
 /// unchanged, as do those of deleted domains that queued mail needs.
 ///
 /// # Errors
 /// Returns the queue's error. The cached state is lost in that case.
 pub async fn push(
     queue: &QueueClient,
-    known: Option<StoredConfig>,
+    stored: Option<StoredConfig>,
     wanted: &[Document],
     kept: &BTreeSet<String>,
     over_quota: &OverQuota,
@@ -193,40 +205,42 @@ pub async fn push(
     let call = |error: rpc::client::CallError| Error::Queue(error.to_string());
     let mut view = client.writers_and_nodes().await.map_err(call)?;
     // Reload the state if another operator has written or the queue was replaced.
-    let known = known.filter(|known| known.revision == view.writer_revision(WRITER));
-    let mut known = match known {
-        Some(known) => known,
+    let stored = stored.filter(|stored| stored.revision == view.writer_revision(WRITER));
+    let mut stored = match stored {
+        Some(stored) => stored,
         None => {
             view = client.status().await.map_err(call)?;
             StoredConfig::from_view(&view)
         }
     };
-    // A domain that waits for older nodes is still declared, and must not be retired.
-    let retained = retire::update_retired(queue, &mut known, wanted).await?;
+    // Update retirements before filtering: a domain held back for older nodes is still declared,
+    // and must not be retired.
+    let retained = retire::update_retired(queue, &mut stored, wanted).await?;
     let mut kept = kept.clone();
-    let (wanted, outdated) = known.supported(wanted, &mut kept, &view);
+    let (wanted, outdated) = stored.filter_supported(wanted, &mut kept, &view);
     let (wanted, kept) = (wanted.as_slice(), &kept);
     // Retired documents go first, so a domain is released before its new owner claims it.
     let all = [retained.documents.as_slice(), wanted].concat();
-    let mut change = known.diff(&all, &(kept | &retained.keys), over_quota);
+    let mut change = stored.diff(&all, &(kept | &retained.keys), over_quota);
     if change.upserts.is_empty() && change.deletes.is_empty() {
         return Ok(PushOutcome {
-            known,
+            stored,
             revision: view.revision,
             nodes: view.nodes,
             outdated,
         });
     }
     let mut put = client
-        .put(WRITER, Some(known.revision), change.clone())
+        .put(WRITER, Some(stored.revision), change.clone())
         .await;
-    // Declared documents take priority over retired ones.
+    // If the config is too large, retry without the retired domains' documents, because declared
+    // documents take priority.
     if is_too_large(&put) && !retained.documents.is_empty() {
         tracing::warn!(
             domains = retained.documents.len(),
             "the configuration has no room for domains that are declared no more: mail that waits for them follows their MX records"
         );
-        change = known.diff(wanted, kept, over_quota);
+        change = stored.diff(wanted, kept, over_quota);
         // The first attempt may have been partly written, so expect no revision.
         put = client.put(WRITER, None, change.clone()).await;
     }
@@ -236,13 +250,13 @@ pub async fn push(
         PutError::OwnedByOtherWriter { .. } | PutError::Refused { .. } => {
             Error::Refused(error.to_string())
         }
-        PutError::Conflict { .. } => Error::NotYet(error.to_string()),
+        PutError::Conflict { .. } => Error::DependencyPending(error.to_string()),
     })?;
     tracing::info!(revision, upserts, deletes, "wrote what is declared");
-    known.record_write(&change, revision);
+    stored.record_write(&change, revision);
     let nodes = client.writers_and_nodes().await.map_err(call)?.nodes;
     Ok(PushOutcome {
-        known,
+        stored,
         revision,
         nodes,
         outdated,
@@ -270,29 +284,29 @@ mod tests {
 
     #[test]
     fn diff_writes_changes_and_deletes_undeclared_documents() {
-        let mut known = StoredConfig {
+        let mut stored = StoredConfig {
             revision: 0,
             documents: BTreeMap::new(),
             retired: Retirements::default(),
-            changed: Instant::now(),
+            changed_at: Instant::now(),
         };
         let first = [document("x", 1, b"x"), document("y", 1, b"y")];
         let (none, within) = (BTreeSet::new(), OverQuota::default());
-        let change = known.diff(&first, &none, &within);
+        let change = stored.diff(&first, &none, &within);
         assert_eq!((change.upserts.len(), change.complete), (2, false));
-        known.record_write(&change, 7);
-        assert_eq!(known.diff(&first, &none, &within), PutChange::default());
+        stored.record_write(&change, 7);
+        assert_eq!(stored.diff(&first, &none, &within), PutChange::default());
         let second = [document("x", 2, b"x"), document("z", 1, b"z")];
         let kept = BTreeSet::from(["RelayDomain/a/y".to_owned()]);
-        assert!(known.diff(&second, &kept, &within).deletes.is_empty());
-        let change = known.diff(&second, &none, &within);
+        assert!(stored.diff(&second, &kept, &within).deletes.is_empty());
+        let change = stored.diff(&second, &none, &within);
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/a/x", "RelayDomain/a/z"]);
         assert_eq!(change.deletes, ["RelayDomain/a/y"]);
-        known.record_write(&change, 9);
-        assert_eq!(known.revision_of("RelayDomain/a/x"), Some(9));
-        assert_eq!(known.revision_of("RelayDomain/a/y"), None);
-        assert_eq!(known.diff(&second, &none, &within), PutChange::default());
+        stored.record_write(&change, 9);
+        assert_eq!(stored.revision_of("RelayDomain/a/x"), Some(9));
+        assert_eq!(stored.revision_of("RelayDomain/a/y"), None);
+        assert_eq!(stored.diff(&second, &none, &within), PutChange::default());
     }
 
     #[test]
@@ -305,8 +319,8 @@ mod tests {
             compiled.documents
         };
         let within = OverQuota::default();
-        let mut known = StoredConfig::from_view(&ConfigView::default());
-        known.record_write(&known.diff(&cluster(""), &BTreeSet::new(), &within), 1);
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
+        stored.record_write(&stored.diff(&cluster(""), &BTreeSet::new(), &within), 1);
         for (access, role, feature_level, waits) in [
             ("nextHopNetworks: []", "delivery", 0, true),
             ("maxTokenLifetimeSeconds: 3600", "edge", 0, true),
@@ -326,8 +340,8 @@ mod tests {
             };
             let wanted = [cluster(access), vec![document("x", 1, b"x")]].concat();
             let mut kept = BTreeSet::new();
-            let (supported, outdated) = known.supported(&wanted, &mut kept, &view);
-            let change = known.diff(&supported, &kept, &within);
+            let (filter_supported, outdated) = stored.filter_supported(&wanted, &mut kept, &view);
+            let change = stored.diff(&filter_supported, &kept, &within);
             assert_eq!(!outdated.is_empty(), waits, "{access} {role}");
             assert_eq!(change.upserts.len(), if waits { 1 } else { 2 });
             assert!(change.deletes.is_empty());
@@ -345,9 +359,9 @@ mod tests {
             compiled.documents[0].clone()
         };
         let within = OverQuota::default();
-        let mut known = StoredConfig::from_view(&ConfigView::default());
-        let first = known.diff(&[domain("changed", "")], &BTreeSet::new(), &within);
-        known.record_write(&first, 1);
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
+        let first = stored.diff(&[domain("changed", "")], &BTreeSet::new(), &within);
+        stored.record_write(&first, 1);
         let ca = ", tls: Required, caSecretName: ca";
         let mut bundle = document("ca", 0, b"");
         bundle.key.kind = DocumentKind::CaBundle;
@@ -374,8 +388,8 @@ mod tests {
                 ..ConfigView::default()
             };
             let mut kept = BTreeSet::new();
-            let (supported, outdated) = known.supported(&wanted, &mut kept, &view);
-            let change = known.diff(&supported, &kept, &within);
+            let (filter_supported, outdated) = stored.filter_supported(&wanted, &mut kept, &view);
+            let change = stored.diff(&filter_supported, &kept, &within);
             assert_eq!(
                 (change.upserts.len(), outdated.len()),
                 (written, 4 - written),
@@ -389,13 +403,13 @@ mod tests {
     fn over_quota_namespace_only_deletes_and_blocks_no_others() {
         use crate::config::quota::tests::documents;
 
-        let mut known = StoredConfig::from_view(&ConfigView::default());
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = known.diff(&documents("large", 2, 1), &none, &OverQuota::default());
-        known.record_write(&first, 1);
+        let first = stored.diff(&documents("large", 2, 1), &none, &OverQuota::default());
+        stored.record_write(&first, 1);
         let mut wanted = documents("large", 600, 32 << 10).split_off(1);
         wanted.extend(documents("shop", 1, 1));
-        let change = known.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
+        let change = stored.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/shop/0"]);
         assert_eq!(change.deletes, ["RelayDomain/large/0"]);
@@ -409,15 +423,15 @@ mod tests {
         for account in &mut wanted[..2] {
             account.key.kind = DocumentKind::SubmissionAccount;
         }
-        let mut known = StoredConfig::from_view(&ConfigView::default());
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = known.diff(&wanted, &none, &OverQuota::default());
-        known.record_write(&first, 1);
+        let first = stored.diff(&wanted, &none, &OverQuota::default());
+        stored.record_write(&first, 1);
         for changed in &mut wanted[1..] {
             changed.generation += 1;
         }
         wanted.extend(documents("large", 600, 32 << 10).split_off(3));
-        let change = known.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
+        let change = stored.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
         assert!(change.upserts.is_empty());
         assert_eq!(change.deletes, ["SubmissionAccount/large/1"]);
     }

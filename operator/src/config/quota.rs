@@ -9,8 +9,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use resource::Document;
 
-/// Maximum documents per namespace: a quarter of the queue's capacity, or 5,000 domains with two
-/// keys.
+/// Maximum config documents per namespace: a quarter of the queue's capacity, or 5,000 domains with
+/// two DKIM keys each.
 const DOCUMENTS_MAX: usize = 16_384;
 /// Maximum total bytes of a namespace's documents: a quarter of the queue's capacity.
 const BYTES_MAX: usize = 16 << 20;
@@ -20,15 +20,15 @@ const BYTES_MAX: usize = 16 << 20;
 pub struct OverQuota(BTreeSet<String>);
 
 impl OverQuota {
-    /// Measures every namespace except `home`, the RelayCluster's own.
-    pub fn measure(documents: &[Document], home: &str) -> OverQuota {
+    /// Measures every namespace except `cluster_namespace`, the RelayCluster's own.
+    pub fn measure(documents: &[Document], cluster_namespace: &str) -> OverQuota {
         let mut used: HashMap<&str, (usize, usize)> = HashMap::new();
         for document in documents {
             let (count, bytes) = used.entry(&document.key.namespace).or_default();
             *count += 1;
             *bytes += document.key.to_string().len() + document.body.len();
         }
-        used.remove(home);
+        used.remove(cluster_namespace);
         used.retain(|_, (count, bytes)| *count > DOCUMENTS_MAX || *bytes > BYTES_MAX);
         OverQuota(used.into_keys().map(str::to_owned).collect())
     }

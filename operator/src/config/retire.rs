@@ -18,19 +18,20 @@ use super::compile::is_reservation;
 use super::push::StoredConfig;
 use crate::error::Error;
 
-/// Minimum interval between checks whether mail still needs retired domains. A check may scan the
-/// whole queue.
+/// Minimum interval between checks whether queued mail still needs retired (deleted) domains. A
+/// check may scan the whole queue.
 const CHECK_INTERVAL: Duration = Duration::from_secs(50);
-/// Timeout for fetching all documents. It expires only if the control group has no leader.
+/// Timeout for fetching all config documents. It expires only if the queue's control Raft group has
+/// no leader.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for the queue's scan of its mail, which delays config changes.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Retired domains, by document key.
+/// Retired domains (deleted, but possibly still needed by queued mail), by config document key.
 #[derive(Clone, Debug, Default)]
 pub struct Retirements {
-    all: BTreeMap<String, RetiredDomain>,
-    /// The time of the last check with the queue.
+    domains: BTreeMap<String, RetiredDomain>,
+    /// When the queue was last asked whether mail still needs these domains.
     last_check: Option<Instant>,
 }
 
@@ -39,40 +40,45 @@ pub struct Retirements {
 pub struct RetainedDocuments {
     /// The documents of retired domains.
     pub documents: Vec<Document>,
-    /// Document keys of those domains' DKIM keys and smart host credentials, which stay unchanged.
+    /// Document keys of the retired domains' DKIM keys and smart host credentials, which stay
+    /// unchanged.
     pub keys: BTreeSet<String>,
 }
 
-/// Retires domains that are no longer declared, and checks whether mail still needs those retired
-/// earlier.
+/// Retires domains that are no longer declared, and checks whether queued mail still needs those
+/// retired earlier.
 ///
 /// # Errors
-/// The queue does not return its documents.
+/// Fails if the queue does not return its config documents.
 pub async fn update_retired(
     queue: &QueueClient,
-    known: &mut StoredConfig,
+    stored: &mut StoredConfig,
     wanted: &[Document],
 ) -> Result<RetainedDocuments, Error> {
     let declared: BTreeSet<&DocumentKey> = wanted.iter().map(|one| &one.key).collect();
-    let gone = gone(known.documents.keys(), &declared);
-    let retired = &mut known.retired;
-    retired.all.retain(|key, _| gone.contains_key(key));
+    let gone = undeclared_domains(stored.documents.keys(), &declared);
+    let retired = &mut stored.retired;
+    retired.domains.retain(|key, _| gone.contains_key(key));
     let news: Vec<(&String, &DocumentKey)> = gone
         .iter()
-        .filter(|(text, _)| !retired.all.contains_key(*text))
+        .filter(|(text, _)| !retired.domains.contains_key(*text))
         .collect();
     if !news.is_empty() {
-        let bodies = bodies(queue).await?;
-        // Use the later of the two clocks, so that no queued message is newer than this time.
+        let bodies = fetch_document_bodies(queue).await?;
+        // Use the later of the queue's and the operator's clock, so that no queued message is newer
+        // than the retirement time.
         let time = queue.admin().time_ms().await.unwrap_or_default();
         let now_ms = time.max(unix_ms());
         for (text, key) in news {
             let Some(body) = bodies.get(text) else {
                 continue;
             };
-            let generation = known.documents.get(text).map_or(0, |held| held.generation);
+            let generation = stored
+                .documents
+                .get(text)
+                .map_or(0, |stored_keys| stored_keys.generation);
             match retire(key.clone(), generation, body, now_ms) {
-                Ok(one) => drop(retired.all.insert(text.clone(), one)),
+                Ok(one) => drop(retired.domains.insert(text.clone(), one)),
                 Err(error) => {
                     let error = error.to_string();
                     tracing::warn!(error, "mail that waits for it follows its MX records");
@@ -81,12 +87,12 @@ pub async fn update_retired(
         }
     }
     retired.drop_unneeded(queue).await;
-    Ok(retired.retained(known.documents.keys(), &declared))
+    Ok(retired.retained(stored.documents.keys(), &declared))
 }
 
 /// Returns the stored domains that are no longer declared.
-fn gone<'a>(
-    held: impl Iterator<Item = &'a String>,
+fn undeclared_domains<'a>(
+    stored_keys: impl Iterator<Item = &'a String>,
     declared: &BTreeSet<&DocumentKey>,
 ) -> BTreeMap<String, DocumentKey> {
     let domain = |text: &'a String| {
@@ -94,11 +100,11 @@ fn gone<'a>(
         let gone = key.kind == DocumentKind::RelayDomain && !declared.contains(&key);
         (gone && !is_reservation(&key)).then(|| (text.clone(), key))
     };
-    held.filter_map(domain).collect()
+    stored_keys.filter_map(domain).collect()
 }
 
 /// Fetches the document bodies, which the queue's listing omits.
-async fn bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
+async fn fetch_document_bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
     let mut stream = queue.config().watch();
     let news = timeout(FETCH_TIMEOUT, stream.next()).await;
     let news = news.map_err(|_| Error::Queue("it does not tell its documents".into()))?;
@@ -108,8 +114,8 @@ async fn bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
 
 impl Retirements {
     /// Whether the document with this key is retired.
-    pub fn has(&self, key: &str) -> bool {
-        self.all.contains_key(key)
+    pub fn contains(&self, key: &str) -> bool {
+        self.domains.contains_key(key)
     }
 
     /// Asks the queue which retired domains are still needed, and drops the rest.
@@ -118,12 +124,13 @@ impl Retirements {
         let recently = self
             .last_check
             .is_some_and(|last_check| last_check.elapsed() < CHECK_INTERVAL);
-        if recently || self.due(now_ms).is_empty() {
+        if recently || self.past_grace_period(now_ms).is_empty() {
             return;
         }
         self.last_check = Some(Instant::now());
-        let due = self.due(now_ms);
-        let former: Vec<RemovedDomain<'_>> = due.iter().map(|(_, one)| former(one)).collect();
+        let due = self.past_grace_period(now_ms);
+        let former: Vec<RemovedDomain<'_>> =
+            due.iter().map(|(_, one)| to_removed_domain(one)).collect();
         let admin = queue.admin();
         let needed = match timeout(SCAN_TIMEOUT, admin.domains_still_needed(&former)).await {
             Ok(Ok(needed)) => needed,
@@ -142,15 +149,15 @@ impl Retirements {
             .collect();
         for key in free {
             tracing::info!(document = key, "no mail needs it any more");
-            self.all.remove(&key);
+            self.domains.remove(&key);
         }
     }
 
-    /// Returns the domains retired long enough ago that every edge node knows of it.
-    fn due(&self, now_ms: u64) -> Vec<(&String, &RetiredDomain)> {
+    /// Returns the domains retired long enough ago that every edge node knows of their retirement.
+    fn past_grace_period(&self, now_ms: u64) -> Vec<(&String, &RetiredDomain)> {
         let has_propagated =
             |one: &RetiredDomain| now_ms >= one.since_ms.saturating_add(RETIREMENT_GRACE_MS);
-        self.all
+        self.domains
             .iter()
             .filter(|(_, one)| has_propagated(one))
             .collect()
@@ -159,10 +166,10 @@ impl Retirements {
     /// Returns the retired domains' documents and the keys of the documents they depend on.
     fn retained<'a>(
         &self,
-        held: impl Iterator<Item = &'a String>,
+        stored_keys: impl Iterator<Item = &'a String>,
         declared: &BTreeSet<&DocumentKey>,
     ) -> RetainedDocuments {
-        let all = self.all.values();
+        let all = self.domains.values();
         let documents: Vec<Document> = all.clone().map(|one| one.document.clone()).collect();
         let logins = all.clone().flat_map(|one| &one.credentials);
         let logins: BTreeSet<String> = logins.map(ToString::to_string).collect();
@@ -173,7 +180,8 @@ impl Retirements {
         let signs = |text: &str| {
             let key = text.parse::<DocumentKey>().ok();
             let of = key.and_then(|key| {
-                // Looking up the prefixes of its name avoids a scan of all domains for each key.
+                // A DKIM key's name starts with its domain's name. Looking up each prefix avoids
+                // scanning all domains for each key.
                 let candidates = key.name.match_indices('-').filter_map(|(end, _)| {
                     let name = &key.name[..end];
                     let domain = DocumentKey::new(DocumentKind::RelayDomain, &key.namespace, name);
@@ -185,12 +193,12 @@ impl Retirements {
         };
         let theirs =
             |text: &&String| logins.contains(*text) || !signing.is_empty() && signs(text.as_str());
-        let keys = held.filter(theirs).cloned().collect();
+        let keys = stored_keys.filter(theirs).cloned().collect();
         RetainedDocuments { documents, keys }
     }
 }
 
-fn former(one: &RetiredDomain) -> RemovedDomain<'_> {
+fn to_removed_domain(one: &RetiredDomain) -> RemovedDomain<'_> {
     RemovedDomain {
         domain: &one.domain,
         tenant: &one.tenant,
@@ -218,14 +226,14 @@ mod tests {
         let document = relay_domain(of, &spec, ResourceSource::Kubernetes).expect("good");
         let retired = retire(document.key, 1, &document.body, since_ms).expect("it is read");
         Retirements {
-            all: BTreeMap::from([(format!("RelayDomain/a/{name}"), retired)]),
+            domains: BTreeMap::from([(format!("RelayDomain/a/{name}"), retired)]),
             last_check: None,
         }
     }
 
     #[test]
     fn retired_domain_retains_only_its_own_documents() {
-        let held = [
+        let stored_keys = [
             "Credential/a/other",
             "Credential/a/provider",
             "Credential/b/provider",
@@ -241,9 +249,9 @@ mod tests {
         .map(str::to_owned);
         let by = DocumentKey::new(DocumentKind::RelayDomain, "a", "gone-by");
         let declared = BTreeSet::from([&by]);
-        let gone = gone(held.iter(), &declared);
+        let gone = undeclared_domains(stored_keys.iter(), &declared);
         assert_eq!(gone.keys().collect::<Vec<_>>(), ["RelayDomain/a/gone"]);
-        let stays = retired("gone", 1).retained(held.iter(), &declared);
+        let stays = retired("gone", 1).retained(stored_keys.iter(), &declared);
         assert_eq!(stays.documents[0].key.to_string(), "RelayDomain/a/gone");
         let kept: Vec<&String> = stays.keys.iter().collect();
         assert_eq!(kept, ["Credential/a/provider", "DkimKey/a/gone-pr1a"]);
@@ -252,7 +260,10 @@ mod tests {
     #[test]
     fn retired_domain_is_checked_after_propagation_delay() {
         let one = retired("gone", 1_000);
-        assert!(one.due(1_000 + RETIREMENT_GRACE_MS - 1).is_empty());
-        assert_eq!(one.due(1_000 + RETIREMENT_GRACE_MS).len(), 1);
+        assert!(
+            one.past_grace_period(1_000 + RETIREMENT_GRACE_MS - 1)
+                .is_empty()
+        );
+        assert_eq!(one.past_grace_period(1_000 + RETIREMENT_GRACE_MS).len(), 1);
     }
 }

@@ -39,7 +39,7 @@ pub async fn sealing_key(
 /// checked, because no other key may sign in its place.
 pub async fn seal(
     context: &Context,
-    with: &SealingKey,
+    sealing_key: &SealingKey,
     cluster_id: &[u8; 16],
     key: &DkimKey,
 ) -> Result<Option<Sealed>, Error> {
@@ -52,7 +52,7 @@ pub async fn seal(
         return Ok(None);
     };
     let cache_key = format!("{namespace}/{name}");
-    let fingerprint = format!("{} {} {cluster_id:?}", record.value, with.id());
+    let fingerprint = format!("{} {} {cluster_id:?}", record.value, sealing_key.id());
     let remembered = {
         let cache = context.cache::<SealedKeys>();
         let sealed = cache.0.lock();
@@ -78,14 +78,15 @@ pub async fn seal(
     }
     let bound = SealContext::key(cluster_id, &key.spec.domain, &key.spec.selector);
     // Use a PEM form that older nodes can read, whatever the Secret's format.
-    let made = with.seal(bound, private.pem().as_bytes());
+    let made = sealing_key.seal(bound, private.pem().as_bytes());
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock();
     sealed.insert(cache_key, (fingerprint, made.clone()));
     Ok(Some(made))
 }
 
-/// Evicts cached keys that are not in `sent`.
+/// Evicts the cached encrypted DKIM keys that are not in `sent`, the keys currently distributed to
+/// nodes.
 pub fn prune_cache(context: &Context, sent: &[&DkimKey]) {
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock();

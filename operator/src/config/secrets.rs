@@ -22,29 +22,29 @@ const TEXT_BYTES_MAX: usize = 8192;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretValue<T> {
     /// The Secret holds a usable value.
-    Good(T),
+    Valid(T),
     /// The Secret may exist but is unusable. Holds the error and the previous value, if known.
     /// Nodes keep their copy.
     Unreadable(String, Option<T>),
     /// The Secret does not exist. Nodes drop their copy.
-    Gone(String),
+    Missing(String),
 }
 
 impl<T> SecretValue<T> {
     /// Returns the value that nodes should have.
     pub fn value(&self) -> Option<&T> {
         match self {
-            SecretValue::Good(value) => Some(value),
-            SecretValue::Unreadable(_, former) => former.as_ref(),
-            SecretValue::Gone(_) => None,
+            SecretValue::Valid(value) => Some(value),
+            SecretValue::Unreadable(_, previous) => previous.as_ref(),
+            SecretValue::Missing(_) => None,
         }
     }
 
     /// Returns a human-readable description of the problem, if any.
-    pub fn fault(&self) -> Option<&str> {
+    pub fn error_message(&self) -> Option<&str> {
         match self {
-            SecretValue::Good(_) => None,
-            SecretValue::Unreadable(text, _) | SecretValue::Gone(text) => Some(text),
+            SecretValue::Valid(_) => None,
+            SecretValue::Unreadable(text, _) | SecretValue::Missing(text) => Some(text),
         }
     }
 }
@@ -54,12 +54,12 @@ impl<T> SecretValue<T> {
 pub struct CachedSecret<T> {
     /// The inputs to the value other than the Secret's contents.
     inputs: String,
-    /// The Secret's version.
+    /// The Secret's `resourceVersion` when it was read.
     version: Option<String>,
     /// Whether the API server returned the Secret or reported it as missing.
-    answered: bool,
+    api_responded: bool,
     /// The derived value, or the error.
-    pub found: SecretValue<T>,
+    pub value: SecretValue<T>,
 }
 
 /// Values derived from Secrets, by cluster and then by referencing resource. Entries that a cluster
@@ -98,52 +98,54 @@ pub struct SecretRequest<'a> {
 }
 
 /// Returns the cached value if it is current. Otherwise reads the Secret and derives the value
-/// again. `make` may use milliseconds of CPU.
-pub async fn made<T: Clone + Send + 'static, E: Display + Send + 'static>(
+/// again. `derive` may use milliseconds of CPU.
+pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>(
     context: &Context,
-    former: Option<CachedSecret<T>>,
-    wanted: SecretRequest<'_>,
-    make: impl FnOnce(&Secret) -> Result<T, E> + Send + 'static,
+    previous: Option<CachedSecret<T>>,
+    request: SecretRequest<'_>,
+    derive: impl FnOnce(&Secret) -> Result<T, E> + Send + 'static,
 ) -> CachedSecret<T> {
-    let place = (wanted.namespace.to_owned(), wanted.secret.to_owned());
-    let read = former.as_ref().and_then(|made| made.version.as_deref());
+    let place = (request.namespace.to_owned(), request.secret.to_owned());
+    let read = previous.as_ref().and_then(|made| made.version.as_deref());
     let is_current = context.index.secrets.is_current(place, read);
-    let before = match former {
-        Some(made) if is_current && made.answered && made.inputs == wanted.inputs => return made,
-        Some(made) => made.found.value().cloned(),
+    let before = match previous {
+        Some(made) if is_current && made.api_responded && made.inputs == request.inputs => {
+            return made;
+        }
+        Some(made) => made.value.value().cloned(),
         None => None,
     };
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), wanted.namespace);
-    let answer = lookup::get(&secrets, wanted.secret).await;
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), request.namespace);
+    let answer = lookup::get(&secrets, request.secret).await;
     let answered = answer.is_ok();
     let (version, found) = match answer {
         Ok(Some(secret)) => {
             let version = secret.resource_version();
-            let made = tokio::task::spawn_blocking(move || make(&secret)).await;
+            let made = tokio::task::spawn_blocking(move || derive(&secret)).await;
             let unreadable = |error: &dyn Display| {
-                SecretValue::Unreadable(format!("the Secret {} {error}", wanted.secret), before)
+                SecretValue::Unreadable(format!("the Secret {} {error}", request.secret), before)
             };
             let found = match made {
-                Ok(Ok(value)) => SecretValue::Good(value),
+                Ok(Ok(value)) => SecretValue::Valid(value),
                 Ok(Err(error)) => unreadable(&error),
                 Err(panic) => unreadable(&panic),
             };
             (version, found)
         }
         Ok(None) => {
-            let text = format!("there is no Secret {} in this namespace", wanted.secret);
-            (None, SecretValue::Gone(text))
+            let text = format!("there is no Secret {} in this namespace", request.secret);
+            (None, SecretValue::Missing(text))
         }
         Err(error) => {
-            let text = format!("the Secret {} cannot be read: {error}", wanted.secret);
+            let text = format!("the Secret {} cannot be read: {error}", request.secret);
             (None, SecretValue::Unreadable(text, before))
         }
     };
     CachedSecret {
-        inputs: wanted.inputs,
+        inputs: request.inputs,
         version,
-        answered,
-        found,
+        api_responded: answered,
+        value: found,
     }
 }
 
@@ -170,7 +172,7 @@ pub enum TextError {
 ///
 /// # Errors
 /// Fails unless the value is one line of UTF-8. The error does not quote the value.
-pub fn text(secret: &Secret, key: &'static str) -> Result<Option<String>, TextError> {
+pub fn secret_text(secret: &Secret, key: &'static str) -> Result<Option<String>, TextError> {
     let data = secret.data.as_ref();
     let Some(bytes) = data.and_then(|data| data.get(key)) else {
         return Ok(None);
@@ -204,14 +206,17 @@ mod tests {
             ("hunter2\r\n", "hunter2"),
             (" a b\n\n", " a b"),
         ] {
-            let read = text(&of(bytes.as_bytes()), "password");
+            let read = secret_text(&of(bytes.as_bytes()), "password");
             assert_eq!(read, Ok(Some(found.to_owned())));
         }
-        assert_eq!(text(&of(b"x"), "username"), Ok(None));
+        assert_eq!(secret_text(&of(b"x"), "username"), Ok(None));
         for bad in ["\n", "a\nb", &"a".repeat(TEXT_BYTES_MAX + 1)] {
-            assert!(text(&of(bad.as_bytes()), "password").is_err(), "{bad}");
+            assert!(
+                secret_text(&of(bad.as_bytes()), "password").is_err(),
+                "{bad}"
+            );
         }
-        let fault = text(&of(b"hunter\xff"), "password")
+        let fault = secret_text(&of(b"hunter\xff"), "password")
             .unwrap_err()
             .to_string();
         assert!(!fault.contains("hunter"), "{fault}");

@@ -9,11 +9,11 @@ use kube::ResourceExt;
 use resource::{Document, DocumentKey, DocumentKind, EventSink, SinkSecrets, encode};
 use serde_json::json;
 
-use super::compile::{self, Compiled};
+use super::compile::{self, CompiledConfig};
 use super::logins::{SecretReader, SecretReferences};
-use super::progress::Progress;
+use super::progress::RolloutProgress;
 use super::resolve_cluster_ref;
-use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made};
+use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, read_cached};
 use super::status;
 use crate::conditions::{Conditions, Reason, find, has_message};
 use crate::context::Context;
@@ -21,8 +21,8 @@ use crate::error::Error;
 use crate::namespace_and_name;
 
 const CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
-const IN_EFFECT: &str = "in effect at every ready delivery node";
-const NO_SEAL: &str =
+const IN_EFFECT_MESSAGE: &str = "in effect at every ready delivery node";
+const CANNOT_ENCRYPT_MESSAGE: &str =
     "the RelayCluster has no sealing key or no queue yet; see its condition ConfigSynced";
 
 /// The encrypted Secrets of EventSinks, cached until they change.
@@ -30,7 +30,7 @@ const NO_SEAL: &str =
 struct SinkSecretCache(SecretCache<Document>);
 
 /// The outcome of compiling an EventSink.
-pub struct Verdict {
+pub struct SinkOutcome {
     sink: Arc<EventSink>,
     /// The result of reading its Secret, or why the EventSink was rejected.
     secret: Result<SecretValue<Document>, (Reason, String)>,
@@ -38,7 +38,7 @@ pub struct Verdict {
 
 /// Returns the EventSinks that reference a cluster, oldest first, so that a new one cannot push an
 /// old one over the limit.
-pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<EventSink>> {
+pub fn event_sinks_of(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<EventSink>> {
     let mut found = context.index.sinks.state();
     found.retain(|sink| {
         sink.metadata.deletion_timestamp.is_none()
@@ -55,13 +55,13 @@ pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<Ev
 }
 
 /// Adds the documents of accepted EventSinks. The Secret of a rejected one is not read.
-pub async fn add(
+pub async fn add_documents(
     context: &Context,
     reader: &SecretReader<'_>,
-    naming: &SecretReferences<'_>,
+    references: &SecretReferences<'_>,
     sinks: Vec<Arc<EventSink>>,
-    compiled: &mut Compiled,
-) -> Vec<Verdict> {
+    compiled: &mut CompiledConfig,
+) -> Vec<SinkOutcome> {
     let cache = context.cache::<SinkSecretCache>();
     let (mut before, mut known) = (cache.0.take(reader.cluster), HashMap::new());
     let mut counts: HashMap<String, usize> = HashMap::new();
@@ -69,31 +69,31 @@ pub async fn add(
     for sink in sinks {
         let (namespace, name) = namespace_and_name(&*sink).unwrap_or_default();
         let key = SinkSecrets::key(namespace, name);
-        let earlier = counts.entry(namespace.to_owned()).or_default();
-        match judge(naming, &sink, *earlier) {
+        let earlier_in_namespace = counts.entry(namespace.to_owned()).or_default();
+        match validate_sink(references, &sink, *earlier_in_namespace) {
             Ok(document) => compiled.documents.push(document),
             Err(refusal) => {
-                verdicts.push(Verdict {
+                verdicts.push(SinkOutcome {
                     sink,
                     secret: Err(refusal),
                 });
                 continue;
             }
         }
-        *earlier += 1;
+        *earlier_in_namespace += 1;
         let former = before.remove(&key.to_string());
         let sealed = seal(context, reader, &key, &sink.spec.secret_name, former).await;
         let found = sealed.as_ref().map_or_else(
-            || SecretValue::Unreadable(NO_SEAL.into(), None),
-            |sealed| sealed.found.clone(),
+            || SecretValue::Unreadable(CANNOT_ENCRYPT_MESSAGE.into(), None),
+            |sealed| sealed.value.clone(),
         );
         known.extend(sealed.map(|sealed| (key.to_string(), sealed)));
         compiled.documents.extend(found.value().cloned());
         if matches!(found, SecretValue::Unreadable(_, None)) {
-            compiled.kept.insert(key.to_string());
+            compiled.kept_keys.insert(key.to_string());
         }
         compiled.lacks_sealing_key |= reader.sealing_key.is_none();
-        verdicts.push(Verdict {
+        verdicts.push(SinkOutcome {
             sink,
             secret: Ok(found),
         });
@@ -103,23 +103,28 @@ pub async fn add(
     verdicts
 }
 
-fn judge(
-    naming: &SecretReferences<'_>,
+fn validate_sink(
+    references: &SecretReferences<'_>,
     sink: &EventSink,
-    earlier: usize,
+    earlier_in_namespace: usize,
 ) -> Result<Document, (Reason, String)> {
     let meta = &sink.metadata;
-    let of = compile::named(
+    let of = compile::resource_id(
         meta.namespace.as_deref(),
         meta.name.as_deref(),
         meta.generation,
     );
-    if !compile::admits(naming.home, naming.labels, of.namespace) {
+    if !compile::admits(references.cluster, references.labels, of.namespace) {
         let text = "the RelayCluster does not admit this namespace; ask its administrator to add it to access.allowedNamespaces";
         return Err((Reason::NamespaceNotAllowed, text.into()));
     }
-    let document = encode::event_sink(of, &sink.spec, naming.home.namespace, earlier);
-    document.map_err(|faults| (Reason::Invalid, compile::join_faults(&faults)))
+    let document = encode::event_sink(
+        of,
+        &sink.spec,
+        references.cluster.namespace,
+        earlier_in_namespace,
+    );
+    document.map_err(|faults| (Reason::Invalid, compile::join_field_errors(&faults)))
 }
 
 /// Reads and encrypts an EventSink's Secret. Returns `None` if there is no sealing key or no queue.
@@ -130,7 +135,7 @@ async fn seal(
     secret: &str,
     former: Option<CachedSecret<Document>>,
 ) -> Option<CachedSecret<Document>> {
-    let (with, id, own) = (
+    let (sealing_key, id, own) = (
         reader.sealing_key?.clone(),
         *reader.cluster_id?,
         key.clone(),
@@ -138,21 +143,22 @@ async fn seal(
     let wanted = SecretRequest {
         namespace: &key.namespace,
         secret,
-        inputs: format!("{secret} {} {id:?}", with.id()),
+        inputs: format!("{secret} {} {id:?}", sealing_key.id()),
     };
     let make = move |secret: &Secret| {
         let data = |name: &str| Some(&*secret.data.as_ref()?.get(name)?.0);
-        SinkSecrets::read(SinkSecrets::FILES.map(data)).map(|secrets| secrets.seal(&with, &id, own))
+        SinkSecrets::read(SinkSecrets::FILES.map(data))
+            .map(|secrets| secrets.seal(&sealing_key, &id, own))
     };
-    Some(made(context, former, wanted, make).await)
+    Some(read_cached(context, former, wanted, make).await)
 }
 
-/// Writes an EventSink's status and returns whether any nodes are pending. `sent` returns a
+/// Writes an EventSink's status and returns whether any nodes are pending. `rollout_of` returns a
 /// document's rollout state.
 pub async fn write_status(
     context: &Context,
-    verdict: &Verdict,
-    sent: &impl Fn(&str) -> status::RolloutResult,
+    verdict: &SinkOutcome,
+    rollout_of: &impl Fn(&str) -> status::RolloutResult,
 ) -> Result<bool, Error> {
     let sink = &*verdict.sink;
     let before = sink.status.clone().unwrap_or_default();
@@ -161,7 +167,9 @@ pub async fn write_status(
     let (revision, waits) = match &verdict.secret {
         Err((reason, text)) => {
             if find(&before.conditions, "Accepted").is_none_or(|old| !has_message(old, text)) {
-                context.warn(sink, &reason.text(), text.clone()).await;
+                context
+                    .publish_warning(sink, &reason.text(), text.clone())
+                    .await;
             }
             for condition in CONDITIONS {
                 conditions.set(condition, false, *reason, text.clone());
@@ -177,29 +185,31 @@ pub async fn write_status(
             );
             let (namespace, name) = namespace_and_name(sink)?;
             let mut both =
-                sent(&DocumentKey::new(DocumentKind::EventSink, namespace, name).to_string());
+                rollout_of(&DocumentKey::new(DocumentKind::EventSink, namespace, name).to_string());
             match (
                 &mut both,
-                sent(&SinkSecrets::key(namespace, name).to_string()),
+                rollout_of(&SinkSecrets::key(namespace, name).to_string()),
             ) {
                 (Ok(both), Ok(sealed)) => {
                     both.revision = both.revision.max(sealed.revision);
-                    if both.progress == Progress::Done {
+                    if both.progress == RolloutProgress::Done {
                         both.progress = sealed.progress;
                     }
                 }
-                // Only the Secret changed while the queue is unreachable.
+                // Only the Secret changed while the queue is unreachable, so report the rollout
+                // state of the Secret's document.
                 (both @ Err(_), sealed @ Ok(_)) => *both = sealed,
                 _ => {}
             }
             let (old, known) = (&before.conditions, before.programmed_revision);
-            let outcome = status::set_programmed(&mut conditions, old, known, &both, IN_EFFECT);
-            let (reason, text) = match secret.fault() {
-                _ if sink.spec.suspended && conditions.is("Programmed") => {
+            let outcome =
+                status::set_programmed(&mut conditions, old, known, &both, IN_EFFECT_MESSAGE);
+            let (reason, text) = match secret.error_message() {
+                _ if sink.spec.suspended && conditions.is_true("Programmed") => {
                     (Reason::Suspended, "the sink is suspended")
                 }
                 Some(fault) => (Reason::SecretUnreadable, fault),
-                None if conditions.is("Programmed") => (Reason::AsDeclared, IN_EFFECT),
+                None if conditions.is_true("Programmed") => (Reason::AsDeclared, IN_EFFECT_MESSAGE),
                 None => (Reason::NotAcknowledged, "see the condition Programmed"),
             };
             conditions.set("Ready", matches!(reason, Reason::AsDeclared), reason, text);
@@ -207,6 +217,6 @@ pub async fn write_status(
         }
     };
     let now = json!({"observedGeneration": generation, "conditions": conditions.finish(&CONDITIONS), "programmedRevision": revision});
-    status::write(context, sink, json!(before), now).await?;
+    status::write_if_changed(context, sink, json!(before), now).await?;
     Ok(waits)
 }

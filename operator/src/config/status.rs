@@ -5,13 +5,13 @@ use jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::Api;
 use resource::{
-    AccountState, Condition, DkimKey, OnMissingKey, Refusal, RelayCluster, RelayDomain,
+    AccountState, ClaimRejection, Condition, DkimKey, OnMissingKey, RelayCluster, RelayDomain,
     SubmissionAccount,
 };
 use serde_json::{Value, json};
 
-use super::accounts::Verdict;
-use super::progress::Progress;
+use super::accounts::AccountOutcome;
+use super::progress::RolloutProgress;
 use crate::conditions::{Conditions, Reason, find, has_message, is_true};
 use crate::context::Context;
 use crate::error::Error;
@@ -23,7 +23,7 @@ const DOMAIN_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// The conditions of a SubmissionAccount.
 const ACCOUNT_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// The condition that a RelayDomain or DeliveryPool has while it references Secrets.
-const CREDENTIALS: &str = "CredentialsReady";
+const CREDENTIALS_READY: &str = "CredentialsReady";
 /// The DkimKey conditions that this controller writes.
 const KEY_CONDITIONS: [&str; 1] = ["Programmed"];
 /// The pool conditions that this controller writes.
@@ -37,13 +37,13 @@ pub struct DocumentRollout {
     /// The revision at which the document was written.
     pub revision: u64,
     /// Whether the nodes have the document.
-    pub progress: Progress,
+    pub progress: RolloutProgress,
 }
 
 impl DocumentRollout {
     /// Returns the state of a document whose current version is not in the queue. No real change
     /// has revision 0.
-    pub fn not_written(progress: Progress) -> DocumentRollout {
+    pub fn not_written(progress: RolloutProgress) -> DocumentRollout {
         DocumentRollout {
             revision: 0,
             progress,
@@ -73,39 +73,41 @@ pub type SecretsStatus = Option<Result<(), String>>;
 pub async fn write_domain_status(
     context: &Context,
     domain: &RelayDomain,
-    verdict: Result<&RolloutResult, &Refusal>,
+    verdict: Result<&RolloutResult, &ClaimRejection>,
     secrets: &SecretsStatus,
 ) -> Result<bool, Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     let mut revision = before.programmed_revision;
-    let mut waits = false;
+    let mut nodes_pending = false;
     match verdict {
-        Ok(sent) => {
+        Ok(rollout) => {
             conditions.set(
                 "Accepted",
                 true,
                 Reason::AsDeclared,
                 "the cluster relays for this domain",
             );
-            (revision, waits) = set_programmed(
+            (revision, nodes_pending) = set_programmed(
                 &mut conditions,
                 &before.conditions,
                 revision,
-                sent,
-                IN_EFFECT,
+                rollout,
+                IN_EFFECT_MESSAGE,
             );
             set_credentials_ready(&mut conditions, secrets);
             set_domain_ready(domain, &before.conditions, &mut conditions);
         }
         Err(refusal) => {
-            let (reason, text) = (reason(refusal), refusal.to_string());
+            let (reason, text) = (refusal_reason(refusal), refusal.to_string());
             let mut old = before.conditions.iter();
             if !old.any(|old| old.type_ == "Accepted" && has_message(old, &text)) {
                 // Use the specific reason: of two events with the same reason within minutes, only
                 // the first one's text is kept.
-                context.warn(domain, &reason.text(), text.clone()).await;
+                context
+                    .publish_warning(domain, &reason.text(), text.clone())
+                    .await;
             }
             conditions.set("Accepted", false, reason, text.clone());
             conditions.set("Programmed", false, reason, "nothing of it reaches a node");
@@ -122,17 +124,17 @@ pub async fn write_domain_status(
     });
     let current = json!({
         "observedGeneration": before.observed_generation,
-        "conditions": own(&before.conditions, &with_secrets(&DOMAIN_CONDITIONS)),
+        "conditions": conditions_of_types(&before.conditions, &with_credentials_ready(&DOMAIN_CONDITIONS)),
         "inbound": before.inbound,
         "outbound": before.outbound,
         "programmedRevision": before.programmed_revision,
     });
-    write(context, domain, current, status).await?;
-    Ok(waits)
+    write_if_changed(context, domain, current, status).await?;
+    Ok(nodes_pending)
 }
 
-const IN_EFFECT: &str = "in effect at every ready edge and delivery node";
-const AT_EDGES: &str = "in effect at every ready edge node";
+const IN_EFFECT_MESSAGE: &str = "in effect at every ready edge and delivery node";
+const IN_EFFECT_AT_EDGES_MESSAGE: &str = "in effect at every ready edge node";
 
 /// Sets `Programmed` from a document's rollout state. Returns the programmed revision and whether
 /// any nodes are pending.
@@ -140,35 +142,35 @@ pub fn set_programmed(
     conditions: &mut Conditions<'_>,
     before: &[Condition],
     revision: Option<i64>,
-    sent: &RolloutResult,
+    rollout: &RolloutResult,
     done: &str,
 ) -> (Option<i64>, bool) {
     let was_programmed = find(before, "Programmed")
         .filter(|old| old.observed_generation == conditions.generation())
         .is_some_and(|_| is_true(before, "Programmed"));
-    let (mut revision, mut waits) = (revision, false);
-    match sent {
-        // Set once per generation. A node that joins later becomes ready only when it has the whole
-        // config.
-        Ok(sent) if was_programmed && revision == i64::try_from(sent.revision).ok() => {
+    let (mut revision, mut nodes_pending) = (revision, false);
+    match rollout {
+        // `Programmed` stays true for this generation. A node that joins later becomes ready only
+        // when it has the whole config.
+        Ok(rollout) if was_programmed && revision == i64::try_from(rollout.revision).ok() => {
             conditions.set("Programmed", true, Reason::AsDeclared, done);
         }
         Err(_) if was_programmed => conditions.set("Programmed", true, Reason::AsDeclared, done),
-        Ok(sent) => match &sent.progress {
-            Progress::Done => {
-                revision = i64::try_from(sent.revision).ok();
+        Ok(rollout) => match &rollout.progress {
+            RolloutProgress::Done => {
+                revision = i64::try_from(rollout.revision).ok();
                 conditions.set("Programmed", true, Reason::AsDeclared, done);
             }
-            Progress::Waits(text) => {
-                waits = true;
+            RolloutProgress::Waits(text) => {
+                nodes_pending = true;
                 conditions.set("Programmed", false, Reason::NotAcknowledged, text);
             }
-            Progress::Rejected(text) => {
+            RolloutProgress::Rejected(text) => {
                 conditions.set("Programmed", false, Reason::Rejected, text);
             }
         },
         Err(error) => {
-            waits = true;
+            nodes_pending = true;
             conditions.set(
                 "Programmed",
                 false,
@@ -177,21 +179,22 @@ pub fn set_programmed(
             );
         }
     }
-    (revision, waits)
+    (revision, nodes_pending)
 }
 
 fn set_credentials_ready(conditions: &mut Conditions<'_>, secrets: &SecretsStatus) {
     const GOOD: &str = "all Secrets with logins and CA certificates can be used";
     match secrets {
         None => {}
-        Some(Ok(())) => conditions.set(CREDENTIALS, true, Reason::AsDeclared, GOOD),
-        Some(Err(text)) => conditions.set(CREDENTIALS, false, Reason::SecretUnreadable, text),
+        Some(Ok(())) => conditions.set(CREDENTIALS_READY, true, Reason::AsDeclared, GOOD),
+        Some(Err(text)) => conditions.set(CREDENTIALS_READY, false, Reason::SecretUnreadable, text),
     }
 }
 
-/// Returns `types` plus the condition that exists only while Secrets are referenced.
-fn with_secrets<const N: usize>(types: &[&'static str; N]) -> Vec<&'static str> {
-    types.iter().copied().chain([CREDENTIALS]).collect()
+/// Returns the condition types `types` plus `CredentialsReady`, which exists only while Secrets are
+/// referenced.
+fn with_credentials_ready<const N: usize>(types: &[&'static str; N]) -> Vec<&'static str> {
+    types.iter().copied().chain([CREDENTIALS_READY]).collect()
 }
 
 /// Sets a domain's `Ready`. The domain must be accepted and in effect, and have a signing key if
@@ -201,7 +204,7 @@ fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut
     let defers =
         outbound.is_some_and(|outbound| outbound.dkim.on_missing_key == OnMissingKey::Defer);
     match () {
-        () if !conditions.is("Programmed") => conditions.set(
+        () if !conditions.is_true("Programmed") => conditions.set(
             "Ready",
             false,
             Reason::NotAcknowledged,
@@ -213,34 +216,40 @@ fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut
             Reason::NoKeySigns,
             "mail from the domain waits for a key that signs; see the condition DKIMReady",
         ),
-        () if conditions.is_not(CREDENTIALS) => conditions.set(
+        () if conditions.is_false(CREDENTIALS_READY) => conditions.set(
             "Ready",
             false,
             Reason::SecretUnreadable,
             "a Secret of a target or smart host cannot be used; see the condition CredentialsReady",
         ),
-        () => conditions.set("Ready", true, Reason::AsDeclared, IN_EFFECT),
+        () => conditions.set("Ready", true, Reason::AsDeclared, IN_EFFECT_MESSAGE),
     }
 }
 
-/// Writes an account's status and returns whether any nodes are pending. `sent` is its document's
-/// rollout state, or `None` if it has no document.
+/// Writes an account's status and returns whether any nodes are pending. `rollout` is its
+/// document's rollout state, or `None` if it has no document.
 pub async fn write_account_status(
     context: &Context,
     account: &SubmissionAccount,
-    verdict: &Verdict,
-    sent: Option<&RolloutResult>,
+    verdict: &AccountOutcome,
+    rollout: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = account.status.clone().unwrap_or_default();
     let generation = account.metadata.generation;
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
-    let (mut revision, mut waits) = (None, false);
+    let (mut revision, mut nodes_pending) = (None, false);
     let text = format!("clients log in as {}", verdict.username);
-    match (&verdict.refusal, sent) {
-        (None, Some(sent)) => {
+    match (&verdict.refusal, rollout) {
+        (None, Some(rollout)) => {
             conditions.set("Accepted", true, Reason::AsDeclared, text);
             let (old, known) = (&before.conditions, before.programmed_revision);
-            (revision, waits) = set_programmed(&mut conditions, old, known, sent, AT_EDGES);
+            (revision, nodes_pending) = set_programmed(
+                &mut conditions,
+                old,
+                known,
+                rollout,
+                IN_EFFECT_AT_EDGES_MESSAGE,
+            );
         }
         // The account's Secret has never been read, so there is nothing to send.
         (None, None) => {
@@ -251,7 +260,9 @@ pub async fn write_account_status(
         (Some((reason, text)), _) => {
             let mut old = before.conditions.iter();
             if !old.any(|old| old.type_ == "Accepted" && has_message(old, text)) {
-                context.warn(account, &reason.text(), text.clone()).await;
+                context
+                    .publish_warning(account, &reason.text(), text.clone())
+                    .await;
             }
             conditions.set("Accepted", false, *reason, text.clone());
             conditions.set("Programmed", false, *reason, "nothing of it reaches a node");
@@ -267,13 +278,17 @@ pub async fn write_account_status(
         "username": verdict.username,
         "programmedRevision": revision,
     });
-    write(context, account, json!(before), status).await?;
-    Ok(waits)
+    write_if_changed(context, account, json!(before), status).await?;
+    Ok(nodes_pending)
 }
 
 /// Sets `Ready` of an accepted account. `Programmed` must be set already.
-fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Conditions<'_>) {
-    let (reason, text) = match (state, conditions.is("Programmed"), &verdict.fault) {
+fn set_account_ready(
+    state: AccountState,
+    verdict: &AccountOutcome,
+    conditions: &mut Conditions<'_>,
+) {
+    let (reason, text) = match (state, conditions.is_true("Programmed"), &verdict.fault) {
         (AccountState::Suspended, true, _) => {
             (Reason::Suspended, "nobody can log in: state is Suspended")
         }
@@ -286,7 +301,7 @@ fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Co
             Reason::NotAcknowledged,
             "not in effect at all edge nodes yet; see the condition Programmed",
         ),
-        (_, true, None) => (Reason::AsDeclared, AT_EDGES),
+        (_, true, None) => (Reason::AsDeclared, IN_EFFECT_AT_EDGES_MESSAGE),
     };
     conditions.set("Ready", reason == Reason::AsDeclared, reason, text);
 }
@@ -295,7 +310,7 @@ fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Co
 pub async fn write_key_status(
     context: &Context,
     key: &DkimKey,
-    sent: Option<&RolloutResult>,
+    rollout: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = key.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(
@@ -304,8 +319,8 @@ pub async fn write_key_status(
         Timestamp::now(),
     );
     let mut revision = None;
-    let mut waits = false;
-    match sent {
+    let mut nodes_pending = false;
+    match rollout {
         None if find(&before.conditions, "Programmed").is_none() => return Ok(false),
         None => conditions.set(
             "Programmed",
@@ -313,9 +328,9 @@ pub async fn write_key_status(
             Reason::InPhase,
             "delivery nodes do not have the key",
         ),
-        Some(Ok(sent)) => {
-            match &sent.progress {
-                Progress::Done => {
+        Some(Ok(rollout)) => {
+            match &rollout.progress {
+                RolloutProgress::Done => {
                     conditions.set(
                         "Programmed",
                         true,
@@ -323,15 +338,15 @@ pub async fn write_key_status(
                         "every ready delivery node has the key",
                     );
                 }
-                Progress::Waits(text) => {
-                    waits = true;
+                RolloutProgress::Waits(text) => {
+                    nodes_pending = true;
                     conditions.set("Programmed", false, Reason::NotAcknowledged, text);
                 }
-                Progress::Rejected(text) => {
+                RolloutProgress::Rejected(text) => {
                     conditions.set("Programmed", false, Reason::Rejected, text)
                 }
             }
-            revision = i64::try_from(sent.revision).ok();
+            revision = i64::try_from(rollout.revision).ok();
         }
         // Keep the previous status until the queue responds.
         Some(Err(_)) => return Ok(true),
@@ -341,11 +356,11 @@ pub async fn write_key_status(
         "programmedRevision": revision,
     });
     let current = json!({
-        "conditions": own(&before.conditions, &KEY_CONDITIONS),
+        "conditions": conditions_of_types(&before.conditions, &KEY_CONDITIONS),
         "programmedRevision": before.programmed_revision,
     });
-    write(context, key, current, status).await?;
-    Ok(waits)
+    write_if_changed(context, key, current, status).await?;
+    Ok(nodes_pending)
 }
 
 /// Writes the rollout status of the cluster's config.
@@ -353,7 +368,7 @@ pub async fn write_cluster_status(
     context: &Context,
     cluster: &RelayCluster,
     cluster_id: Option<&str>,
-    synced: Result<(u64, Progress, usize, usize), (Reason, String)>,
+    synced: Result<(u64, RolloutProgress, usize, usize), (Reason, String)>,
 ) -> Result<(), Error> {
     let before = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
@@ -368,11 +383,13 @@ pub async fn write_cluster_status(
                 "the queue holds what is declared",
             );
             match progress {
-                Progress::Done => conditions.set("Programmed", true, Reason::AsDeclared, IN_EFFECT),
-                Progress::Waits(text) => {
+                RolloutProgress::Done => {
+                    conditions.set("Programmed", true, Reason::AsDeclared, IN_EFFECT_MESSAGE)
+                }
+                RolloutProgress::Waits(text) => {
                     conditions.set("Programmed", false, Reason::NotAcknowledged, text)
                 }
-                Progress::Rejected(text) => {
+                RolloutProgress::Rejected(text) => {
                     conditions.set("Programmed", false, Reason::Rejected, text)
                 }
             }
@@ -390,12 +407,12 @@ pub async fn write_cluster_status(
         "nodes": nodes,
     });
     let current = json!({
-        "conditions": own(&before.conditions, &CLUSTER_CONDITIONS),
+        "conditions": conditions_of_types(&before.conditions, &CLUSTER_CONDITIONS),
         "clusterID": before.cluster_id,
         "configRevision": before.config_revision,
         "nodes": before.nodes,
     });
-    write(context, cluster, current, status).await
+    write_if_changed(context, cluster, current, status).await
 }
 
 /// Writes whether an edge or delivery pool's nodes have the cluster's config, and whether its smart
@@ -404,7 +421,7 @@ pub async fn write_pool_status<K>(
     context: &Context,
     pool: &K,
     before: &[Condition],
-    progress: Progress,
+    progress: RolloutProgress,
     secrets: &SecretsStatus,
 ) -> Result<bool, Error>
 where
@@ -413,26 +430,31 @@ where
         + serde::de::DeserializeOwned
         + std::fmt::Debug,
 {
-    // Set no generation: this describes the cluster's config, not the pool's own spec.
+    // Set no generation, because these conditions describe the cluster's config, not the pool's own
+    // spec.
     let mut conditions = Conditions::new(before, None, Timestamp::now());
-    let waits = matches!(progress, Progress::Waits(_));
+    let nodes_pending = matches!(progress, RolloutProgress::Waits(_));
     match progress {
-        Progress::Done => {
+        RolloutProgress::Done => {
             let text = "the cluster's configuration is in effect at every ready node of the pool";
             conditions.set("Programmed", true, Reason::AsDeclared, text);
         }
-        Progress::Waits(text) => conditions.set("Programmed", false, Reason::NotAcknowledged, text),
-        Progress::Rejected(text) => conditions.set("Programmed", false, Reason::Rejected, text),
+        RolloutProgress::Waits(text) => {
+            conditions.set("Programmed", false, Reason::NotAcknowledged, text)
+        }
+        RolloutProgress::Rejected(text) => {
+            conditions.set("Programmed", false, Reason::Rejected, text)
+        }
     }
     set_credentials_ready(&mut conditions, secrets);
     let status = json!({"conditions": conditions.finish(&POOL_CONDITIONS)});
-    let current = json!({"conditions": own(before, &with_secrets(&POOL_CONDITIONS))});
-    write(context, pool, current, status).await?;
-    Ok(waits)
+    let current = json!({"conditions": conditions_of_types(before, &with_credentials_ready(&POOL_CONDITIONS))});
+    write_if_changed(context, pool, current, status).await?;
+    Ok(nodes_pending)
 }
 
 /// Writes this controller's part of a status if it has changed.
-pub async fn write<K>(
+pub async fn write_if_changed<K>(
     context: &Context,
     object: &K,
     current: Value,
@@ -453,22 +475,22 @@ where
     Ok(ssa::apply_status(&api, Controller::Config, &object.name_any(), &status).await?)
 }
 
-fn own(conditions: &[Condition], types: &[&str]) -> Vec<Condition> {
+fn conditions_of_types(conditions: &[Condition], types: &[&str]) -> Vec<Condition> {
     let own = conditions
         .iter()
         .filter(|condition| types.contains(&condition.type_.as_str()));
     own.cloned().collect()
 }
 
-fn reason(refusal: &Refusal) -> Reason {
+fn refusal_reason(refusal: &ClaimRejection) -> Reason {
     match refusal {
-        Refusal::NamespaceNotAllowed { .. } | Refusal::EveryDomain { .. } => {
+        ClaimRejection::NamespaceNotAllowed { .. } | ClaimRejection::EveryDomain { .. } => {
             Reason::NamespaceNotAllowed
         }
-        Refusal::OwnershipNotVerified { .. } => Reason::OwnershipNotVerified,
-        Refusal::DomainConflict { .. } => Reason::DomainConflict,
-        Refusal::NetworkNotAllowed { .. } => Reason::NetworkNotAllowed,
-        Refusal::Invalid { .. } => Reason::Invalid,
+        ClaimRejection::OwnershipNotVerified { .. } => Reason::OwnershipNotVerified,
+        ClaimRejection::DomainConflict { .. } => Reason::DomainConflict,
+        ClaimRejection::NetworkNotAllowed { .. } => Reason::NetworkNotAllowed,
+        ClaimRejection::Invalid { .. } => Reason::Invalid,
     }
 }
 

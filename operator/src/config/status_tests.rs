@@ -1,15 +1,27 @@
-//! An account's status claims an effect only when edge nodes have confirmed it.
+//! Tests that an account's status reports a change as in effect only after edge nodes have
+//! confirmed it.
 
 use super::*;
 
 /// Returns the reason of `Ready` for an account that was in effect at revision 5 of generation 1.
-fn ready(state: AccountState, generation: i64, sent: RolloutResult) -> String {
+fn ready_reason(state: AccountState, generation: i64, sent: RolloutResult) -> String {
     let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-    before.set("Programmed", true, Reason::AsDeclared, AT_EDGES);
+    before.set(
+        "Programmed",
+        true,
+        Reason::AsDeclared,
+        IN_EFFECT_AT_EDGES_MESSAGE,
+    );
     let before = before.finish(&[]);
     let mut conditions = Conditions::new(&before, Some(generation), Timestamp::UNIX_EPOCH);
-    set_programmed(&mut conditions, &before, Some(5), &sent, AT_EDGES);
-    let verdict = Verdict {
+    set_programmed(
+        &mut conditions,
+        &before,
+        Some(5),
+        &sent,
+        IN_EFFECT_AT_EDGES_MESSAGE,
+    );
+    let verdict = AccountOutcome {
         username: "web".into(),
         refusal: None,
         fault: None,
@@ -31,24 +43,36 @@ fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
         })
     };
     for (sent, expected) in [
-        (sent(Progress::Done), "Suspended"),
-        (sent(Progress::Waits("edge-1".into())), "NotAcknowledged"),
-        (sent(Progress::Rejected("edge-1".into())), "NotAcknowledged"),
+        (sent(RolloutProgress::Done), "Suspended"),
+        (
+            sent(RolloutProgress::Waits("edge-1".into())),
+            "NotAcknowledged",
+        ),
+        (
+            sent(RolloutProgress::Rejected("edge-1".into())),
+            "NotAcknowledged",
+        ),
         (
             Err(RolloutUnknown::PushFailed("no answer".into())),
             "NotAcknowledged",
         ),
     ] {
-        assert_eq!(ready(AccountState::Suspended, 2, sent), expected);
+        assert_eq!(ready_reason(AccountState::Suspended, 2, sent), expected);
     }
 }
 
 #[test]
 fn unwritten_password_change_clears_ready() {
     let unchanged = Err(RolloutUnknown::PushFailed("no answer".into()));
-    assert_eq!(ready(AccountState::Active, 1, unchanged), "AsDeclared");
-    let changed = Ok(DocumentRollout::not_written(Progress::Waits(
+    assert_eq!(
+        ready_reason(AccountState::Active, 1, unchanged),
+        "AsDeclared"
+    );
+    let changed = Ok(DocumentRollout::not_written(RolloutProgress::Waits(
         "no answer".into(),
     )));
-    assert_eq!(ready(AccountState::Active, 1, changed), "NotAcknowledged");
+    assert_eq!(
+        ready_reason(AccountState::Active, 1, changed),
+        "NotAcknowledged"
+    );
 }

@@ -3,7 +3,7 @@
 //! One look brings all keys of a domain one step on, because what becomes of one depends on the others.
 //!
 //! ```text
-//! keymaker.rs   private keys, their Secrets and DkimKeys
+//! provision.rs   private keys, their Secrets and DkimKeys
 //! verify.rs     whether a record is there, as the domain's servers say
 //! observe.rs    all keys of a domain as they are now
 //! publish.rs    the records as people are told of them
@@ -22,24 +22,24 @@ use crate::error::Error;
 use crate::names;
 use crate::namespace_and_name;
 
-mod keymaker;
 mod observe;
+mod provision;
 mod publish;
 mod status;
 mod verify;
 
-pub use keymaker::private_key;
+pub use provision::private_key;
 
 use key_lifecycle::DesiredKeys;
-use keymaker::KeyOwner;
 use observe::ObservedKeys;
+use provision::KeyOwner;
 
 /// Requeue interval while waiting for another controller or a user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Requeue interval when the domain's keys need no action.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum speedup of the test clock: a year in six minutes.
-const DIVISOR_MAX: u32 = 86_400;
+const CLOCK_DIVISOR_MAX: u32 = 86_400;
 
 /// Advances all keys of a domain by one step and returns the requeue delay.
 pub async fn reconcile_keys(
@@ -56,41 +56,41 @@ pub async fn reconcile_keys(
         status::write_not_accepted(context, domain).await?;
         return Ok(IDLE_INTERVAL);
     }
-    let order = KeyOwner {
+    let key_owner = KeyOwner {
         domain,
         namespace,
         name,
-        deletion: cluster.spec.deletion_policy,
+        deletion_policy: cluster.spec.deletion_policy,
     };
-    let wish = wish(domain, context.test_clock);
+    let wish = desired_keys(domain, context.test_clock);
     let now = Timestamp::now();
-    let mut observed = observe::observe(context, &order, cluster, &wish, now).await?;
-    if ensure_keys(context, &order, &wish, &mut observed, now).await? {
+    let mut observed = observe::observe(context, &key_owner, cluster, &wish, now).await?;
+    if ensure_keys(context, &key_owner, &wish, &mut observed, now).await? {
         let problems = observed.problems;
-        observed = observe::observe(context, &order, cluster, &wish, now).await?;
+        observed = observe::observe(context, &key_owner, cluster, &wish, now).await?;
         observed.problems.extend(problems);
     }
     let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
     let next = key_lifecycle::step(&wish, &keys, now);
     for (one, next) in observed.keys.iter_mut().zip(next) {
-        status::apply_transition(context, &order, one, next, now).await?;
+        status::apply_transition(context, &key_owner, one, next, now).await?;
     }
-    observed.keys.retain(|one| !one.gone);
-    status::write_domain(context, domain, cluster, &wish, &observed, now).await?;
-    let looks = observed
+    observed.keys.retain(|one| !one.deleted);
+    status::write_domain_status(context, domain, cluster, &wish, &observed, now).await?;
+    let check_intervals = observed
         .keys
         .iter()
         .map(|one| key_lifecycle::check_interval(&wish, &one.key, now));
-    let waits_for_a_person = (!observed.problems.is_empty()).then_some(RETRY_INTERVAL);
-    let pause = looks
-        .chain(waits_for_a_person)
+    let problem_retry = (!observed.problems.is_empty()).then_some(RETRY_INTERVAL);
+    let pause = check_intervals
+        .chain(problem_retry)
         .min()
         .unwrap_or(IDLE_INTERVAL);
     Ok(pause)
 }
 
 /// Returns the domain's desired DKIM configuration.
-fn wish(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
+fn desired_keys(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     let annotations = domain.annotations();
     // The catch-all domain `*` cannot have a DKIM key.
     let outbound = domain.spec.outbound.as_ref();
@@ -103,14 +103,14 @@ fn wish(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     DesiredKeys {
         dkim: outbound.map(|outbound| &outbound.dkim),
         rotate: annotations.get(names::ROTATE).map(String::as_str),
-        divisor: u32::clamp(divisor, 1, DIVISOR_MAX),
+        clock_divisor: u32::clamp(divisor, 1, CLOCK_DIVISOR_MAX),
     }
 }
 
 /// Generates, adopts and imports missing keys. Returns whether anything changed.
 async fn ensure_keys(
     context: &Context,
-    order: &KeyOwner<'_>,
+    key_owner: &KeyOwner<'_>,
     wish: &DesiredKeys<'_>,
     observed: &mut ObservedKeys,
     now: Timestamp,
@@ -120,7 +120,9 @@ async fn ensure_keys(
     };
     let objects: Vec<resource::DkimKey> =
         observed.keys.iter().map(|one| one.object.clone()).collect();
-    if dkim.mode == DkimMode::Managed && keymaker::adopt(context, order, &objects).await? {
+    if dkim.mode == DkimMode::Managed
+        && provision::adopt_orphaned_secrets(context, key_owner, &objects).await?
+    {
         return Ok(true);
     }
     let mut changed = false;
@@ -132,9 +134,10 @@ async fn ensure_keys(
             match there.map(|key| (key.spec.source, key.spec.secret_name == wanted.secret_name)) {
                 None => {}
                 Some((KeySource::Imported, true)) => continue,
-                // A different Secret is a different key, so start over.
+                // A different Secret means a different key, so delete the DkimKey and import the
+                // key again.
                 Some((KeySource::Imported, false)) => {
-                    status::delete_key(context, order, &wanted.selector).await?;
+                    status::delete_key(context, key_owner, &wanted.selector).await?;
                 }
                 Some((KeySource::Generated, _)) => {
                     observed.problems.push(format!(
@@ -144,11 +147,14 @@ async fn ensure_keys(
                     continue;
                 }
             }
-            match observe::imported(context, order.namespace, &wanted.secret_name).await? {
+            match observe::imported_public_key(context, key_owner.namespace, &wanted.secret_name)
+                .await?
+            {
                 Ok(public) => {
                     let (selector, secret) = (&wanted.selector, &wanted.secret_name);
-                    let made = keymaker::import(context, order, public.algorithm, selector, secret)
-                        .await?;
+                    let made =
+                        provision::import(context, key_owner, public.algorithm, selector, secret)
+                            .await?;
                     changed |= made.is_ok();
                     observed
                         .problems
@@ -167,13 +173,13 @@ async fn ensure_keys(
         let taken = |selector: &str| keys.iter().any(|key| key.selector == selector);
         // A wildcard's records share a zone with those of its parent domain, so they need a
         // different prefix.
-        let prefix = if order.domain.spec.domain.starts_with('*') {
+        let prefix = if key_owner.domain.spec.domain.starts_with('*') {
             format!("{}w", dkim.selector_prefix)
         } else {
             dkim.selector_prefix.clone()
         };
         let selector = resource::dkim::selector(&prefix, &day, algorithm, taken);
-        let made = keymaker::create_key(context, order, algorithm, &selector).await?;
+        let made = provision::create_key(context, key_owner, algorithm, &selector).await?;
         changed |= made.is_ok();
         observed
             .problems

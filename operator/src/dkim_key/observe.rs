@@ -11,7 +11,7 @@ use resource::{
     ConditionStatus, DkimKey, DkimKeyStatus, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
 };
 
-use super::keymaker::{self, KeyOwner, KeySecretError};
+use super::provision::{self, KeyOwner, KeySecretError};
 use super::verify::{self, RecordCheck, RecordCheckCache};
 use crate::conditions::{find, is_true};
 use crate::context::Context;
@@ -41,37 +41,37 @@ pub struct ObservedKey {
     /// The input to the key lifecycle state machine.
     pub key: Key,
     /// Whether this reconcile deleted the DkimKey.
-    pub gone: bool,
+    pub deleted: bool,
 }
 
 /// Observes all keys of the domain.
 pub async fn observe(
     context: &Context,
-    order: &KeyOwner<'_>,
+    key_owner: &KeyOwner<'_>,
     cluster: &RelayCluster,
-    wish: &DesiredKeys<'_>,
+    desired: &DesiredKeys<'_>,
     now: Timestamp,
 ) -> Result<ObservedKeys, Error> {
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let mut keys = Vec::new();
-    for object in objects(context, order).await? {
+    for object in list_dkim_keys(context, key_owner).await? {
         // Labels only help to find keys. The spec determines the owner.
         if object.metadata.deletion_timestamp.is_some()
-            || object.spec.domain_ref.name != order.name
-            || object.spec.domain != order.domain.spec.domain
+            || object.spec.domain_ref.name != key_owner.name
+            || object.spec.domain != key_owner.domain.spec.domain
         {
             continue;
         }
         let secret = lookup::get(&secrets, &object.spec.secret_name).await?;
-        keys.push(one(object, secret));
+        keys.push(observe_key(object, secret));
     }
     // Sort oldest first, so that the status has a stable order.
     keys.sort_by(|a, b| (a.key.created, &a.key.selector).cmp(&(b.key.created, &b.key.selector)));
     let check = cluster.spec.dns.key_check;
-    let looks = keys
+    let checks = keys
         .iter()
-        .map(|one| check_record(context, cluster, check, wish, one, now));
-    let found = join_all(looks).await;
+        .map(|one| check_record(context, cluster, check, desired, one, now));
+    let found = join_all(checks).await;
     for (one, found) in keys.iter_mut().zip(found) {
         let found = found?;
         one.key.record = found.record;
@@ -86,12 +86,21 @@ pub async fn observe(
 
 /// Returns the DkimKeys that may belong to the domain. Listing by label includes newly created
 /// keys. Keys that lost the label are fetched by name.
-async fn objects(context: &Context, order: &KeyOwner<'_>) -> Result<Vec<DkimKey>, Error> {
-    let api: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
-    let selected = ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, order.name));
+async fn list_dkim_keys(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+) -> Result<Vec<DkimKey>, Error> {
+    let api: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let selected =
+        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, key_owner.name));
     let mut found = api.list(&selected).await?.items;
     context.index.ready().await;
-    for name in unlabelled(&context.index.keys, order.namespace, order.name, &found) {
+    for name in unlabelled_key_names(
+        &context.index.keys,
+        key_owner.namespace,
+        key_owner.name,
+        &found,
+    ) {
         found.extend(api.get_opt(&name).await?);
     }
     Ok(found)
@@ -99,7 +108,7 @@ async fn objects(context: &Context, order: &KeyOwner<'_>) -> Result<Vec<DkimKey>
 
 /// Returns the names of a domain's DkimKeys that a list by label missed. Users can remove the
 /// label. A missed key would be treated as deleted, and its private key would be deleted too.
-fn unlabelled(
+fn unlabelled_key_names(
     known: &Store<DkimKey>,
     namespace: &str,
     domain: &str,
@@ -114,22 +123,22 @@ fn unlabelled(
 }
 
 /// Returns the public key of a user-provided key, or why its Secret is unusable.
-pub async fn imported(
+pub async fn imported_public_key(
     context: &Context,
     namespace: &str,
     secret: &str,
 ) -> Result<Result<PublicKey, KeySecretError>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     Ok(match lookup::get(&secrets, secret).await? {
-        Some(secret) => keymaker::public_key(&secret),
+        Some(secret) => provision::public_key(&secret),
         None => Err(KeySecretError::NotFound),
     })
 }
 
-fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
+fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
     let status = object.status.clone().unwrap_or_default();
     let public = match &secret {
-        Some(secret) => keymaker::public_key(secret),
+        Some(secret) => provision::public_key(secret),
         None => Err(KeySecretError::NotFound),
     };
     // A Secret whose algorithm has changed holds a different key.
@@ -140,9 +149,11 @@ fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
             Err(KeySecretError::WrongAlgorithm(public.algorithm))
         }
     });
-    let mut state = state(&object, secret.as_ref());
+    let mut state = stored_key_state(&object, secret.as_ref());
     let public = match public {
-        Ok(public) if !is_recorded(&status, &public) => replaced(&mut state, public),
+        Ok(public) if !matches_status_record(&status, &public) => {
+            handle_replaced_key(&mut state, public)
+        }
         public => public,
     };
     let seen = find(&status.conditions, "RecordSeen");
@@ -173,18 +184,18 @@ fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
         dns_check: RecordCheck {
             record: RecordStatus::Unknown,
             state: DnsState::Unknown,
-            revoked: DnsState::Unknown,
+            revoked_state: DnsState::Unknown,
             ttl: None,
             observed: Vec::new(),
-            text: String::new(),
+            summary: String::new(),
         },
         key,
-        gone: false,
+        deleted: false,
     }
 }
 
 /// Returns whether `public` matches the record in the status, or the status has no record.
-fn is_recorded(status: &DkimKeyStatus, public: &PublicKey) -> bool {
+fn matches_status_record(status: &DkimKeyStatus, public: &PublicKey) -> bool {
     let record = status.record.as_ref();
     record.is_none_or(|record| record.value == public.record())
 }
@@ -192,7 +203,10 @@ fn is_recorded(status: &DkimKeyStatus, public: &PublicKey) -> bool {
 /// Handles a Secret that now holds a different key. A key that is not yet retiring starts over,
 /// because its new record has not been seen. Otherwise the old record is kept for signed mail still
 /// in transit.
-fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, KeySecretError> {
+fn handle_replaced_key(
+    state: &mut KeyState,
+    public: PublicKey,
+) -> Result<PublicKey, KeySecretError> {
     match state.phase {
         KeyPhase::Pending | KeyPhase::Published | KeyPhase::Active | KeyPhase::Failed => {
             *state = KeyState::NEW;
@@ -204,15 +218,15 @@ fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, KeySec
 
 /// Returns a key's lifecycle state from its status, or else from its Secret, which outlives a
 /// RelayDomain.
-fn state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
+fn stored_key_state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
     let status = object.status.clone().unwrap_or_default();
     let time = |text: Option<&String>| text.and_then(|text| text.parse::<Timestamp>().ok());
     if let Some(phase) = status.phase {
         return KeyState {
             phase,
-            published: time(status.published_time.as_ref()),
-            active: time(status.active_time.as_ref()),
-            retiring: time(status.retiring_time.as_ref()),
+            published_at: time(status.published_time.as_ref()),
+            activated_at: time(status.active_time.as_ref()),
+            stopped_signing_at: time(status.retiring_time.as_ref()),
         };
     }
     let made = object.spec.source == KeySource::Generated;
@@ -226,9 +240,9 @@ fn state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
         None => KeyState::NEW,
         Some(phase) => KeyState {
             phase,
-            published: time(annotations.get(names::KEY_PUBLISHED)),
-            active: time(annotations.get(names::KEY_ACTIVE)),
-            retiring: time(annotations.get(names::KEY_RETIRING)),
+            published_at: time(annotations.get(names::KEY_PUBLISHED)),
+            activated_at: time(annotations.get(names::KEY_ACTIVE)),
+            stopped_signing_at: time(annotations.get(names::KEY_RETIRING)),
         },
     }
 }
@@ -238,7 +252,7 @@ async fn check_record(
     context: &Context,
     cluster: &RelayCluster,
     check: KeyCheck,
-    wish: &DesiredKeys<'_>,
+    desired: &DesiredKeys<'_>,
     one: &ObservedKey,
     now: Timestamp,
 ) -> Result<RecordCheck, Error> {
@@ -251,19 +265,19 @@ async fn check_record(
     let recorded = recorded.and_then(|record| PublicKey::from_record(&record.value));
     let Some(public) = one.public.clone().ok().or(recorded) else {
         return Ok(RecordCheck {
-            text: "the key is missing, so its record is not known".into(),
+            summary: "the key is missing, so its record is not known".into(),
             ..one.dns_check.clone()
         });
     };
     let name = record_name(&one.object.spec.selector, &one.object.spec.domain);
-    let every = key_lifecycle::check_interval(wish, &one.key, now);
-    let looks = context.cache::<RecordCheckCache>();
-    if let Some(found) = looks.recent(&name, &public, check, every) {
+    let every = key_lifecycle::check_interval(desired, &one.key, now);
+    let checks = context.cache::<RecordCheckCache>();
+    if let Some(found) = checks.get_if_fresh(&name, &public, check, every) {
         return Ok(found);
     }
     let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
     let found = verify::check_record(&authorities, check, &name, &public).await;
-    looks.insert(name, public, check, found.clone());
+    checks.insert(name, public, check, found.clone());
     Ok(found)
 }
 
@@ -299,7 +313,8 @@ mod tests {
         object
     }
 
-    /// Otherwise the key would be treated as deleted, and its private key would be deleted too.
+    /// A DkimKey that lost its label must still be found. Otherwise it would be treated as deleted,
+    /// and its private key would be deleted too.
     #[test]
     fn key_without_label_is_still_observed() {
         let (store, mut writer) = reflector::store::<DkimKey>();
@@ -319,22 +334,25 @@ mod tests {
         ] {
             writer.apply_watcher_event(&Event::Apply(key));
         }
-        assert_eq!(unlabelled(&store, "a", "shop", &[labelled]), ["shop-t"]);
+        assert_eq!(
+            unlabelled_key_names(&store, "a", "shop", &[labelled]),
+            ["shop-t"]
+        );
     }
 
     #[test]
     fn replaced_key_restarts_unless_retiring() {
-        let made = || keymaker::generate(DkimAlgorithm::Ed25519).expect("made");
+        let made = || provision::generate(DkimAlgorithm::Ed25519).expect("made");
         let record = |key: &keys::PrivateKey| PublicKey::from_private(key).expect("a key").record();
         let (old, new) = (made(), made());
         for phase in [KeyPhase::Published, KeyPhase::Active, KeyPhase::Failed] {
-            let same = one(object(phase, &record(&old)), Some(secret(&old)));
+            let same = observe_key(object(phase, &record(&old)), Some(secret(&old)));
             assert_eq!(same.key.state.phase, phase);
-            let other = one(object(phase, &record(&old)), Some(secret(&new)));
+            let other = observe_key(object(phase, &record(&old)), Some(secret(&new)));
             assert_eq!(other.key.state, KeyState::NEW, "{phase:?}");
             assert!(other.key.readable, "its record is looked for");
         }
-        let retiring = one(
+        let retiring = observe_key(
             object(KeyPhase::Retiring, &record(&old)),
             Some(secret(&new)),
         );

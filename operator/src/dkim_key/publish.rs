@@ -5,44 +5,55 @@ use resource::{DnsPurpose, DnsRecord, DnsState, KeyPhase};
 
 use super::observe::ObservedKey;
 
-/// Maximum number of records in a status. The API server's limit covers all purposes together.
+/// Maximum number of DKIM records in a domain's status. The API server's limit on the list also
+/// counts records for other purposes.
 const RECORDS_MAX: usize = 24;
 
 /// Returns the DNS records that the domain should publish for its keys.
-pub fn records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
-    keys.iter().filter_map(record).take(RECORDS_MAX).collect()
+pub fn required_records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
+    keys.iter()
+        .filter_map(required_record)
+        .take(RECORDS_MAX)
+        .collect()
 }
 
-fn record(one: &ObservedKey) -> Option<DnsRecord> {
-    let spec = &one.object.spec;
-    let void = matches!(one.key.state.phase, KeyPhase::Retired | KeyPhase::Revoked);
-    let (value, purpose, state) = if void {
+fn required_record(observed: &ObservedKey) -> Option<DnsRecord> {
+    let spec = &observed.object.spec;
+    let is_withdrawn = matches!(
+        observed.key.state.phase,
+        KeyPhase::Retired | KeyPhase::Revoked
+    );
+    let (value, purpose, state) = if is_withdrawn {
         (
             REVOKED_RECORD.to_owned(),
             DnsPurpose::DKIMRevoked,
-            one.dns_check.revoked,
+            observed.dns_check.revoked_state,
         )
     } else {
-        (record_text(one)?, DnsPurpose::DKIM, one.dns_check.state)
+        (
+            record_text(observed)?,
+            DnsPurpose::DKIM,
+            observed.dns_check.state,
+        )
     };
     Some(DnsRecord {
         name: record_name(&spec.selector, &spec.domain),
         type_: "TXT".into(),
         values: vec![value],
-        observed: one.dns_check.observed.clone(),
+        observed: observed.dns_check.observed.clone(),
         purpose,
         state,
     })
 }
 
 /// Returns the text of a key's record, or `None` if the public key is unknown.
-pub fn record_text(one: &ObservedKey) -> Option<String> {
-    let recorded = one
+pub fn record_text(observed: &ObservedKey) -> Option<String> {
+    let recorded = observed
         .object
         .status
         .as_ref()
         .and_then(|status| status.record.as_ref());
-    match &one.public {
+    match &observed.public {
         Ok(public) => Some(public.record()),
         Err(_) => recorded.map(|record| record.value.clone()),
     }

@@ -12,8 +12,8 @@ use resource::{
 };
 use serde_json::json;
 
-use super::keymaker::KeyOwner;
 use super::observe::{ObservedKey, ObservedKeys};
+use super::provision::KeyOwner;
 use super::publish;
 use crate::conditions::{Conditions, Reason, find, format_timestamp};
 use crate::context::Context;
@@ -32,43 +32,57 @@ const DOMAIN_CONDITIONS: [&str; 2] = ["DKIMReady", "DNSReady"];
 /// Writes a key's next state, and updates or deletes its Secret accordingly.
 pub async fn apply_transition(
     context: &Context,
-    order: &KeyOwner<'_>,
-    one: &mut ObservedKey,
+    key_owner: &KeyOwner<'_>,
+    observed_key: &mut ObservedKey,
     next: KeyOutcome,
     now: Timestamp,
 ) -> Result<(), Error> {
-    let made = one.object.spec.source == KeySource::Generated;
+    let made = observed_key.object.spec.source == KeySource::Generated;
     let state = match next {
         KeyOutcome::State(state) => state,
         KeyOutcome::Gone => {
             if made {
-                delete(&secrets(context, order), &one.object.spec.secret_name).await?;
+                delete(
+                    &secrets(context, key_owner),
+                    &observed_key.object.spec.secret_name,
+                )
+                .await?;
             }
-            delete(&keys(context, order), &one.object.name_any()).await?;
-            one.gone = true;
+            delete(&keys(context, key_owner), &observed_key.object.name_any()).await?;
+            observed_key.deleted = true;
             return Ok(());
         }
     };
     let over = matches!(state.phase, KeyPhase::Retired | KeyPhase::Revoked);
-    // Do this first: the write fails if the Secret has changed since it was read, and it is then
-    // read again.
-    if let Some(secret) = one.secret.as_ref().filter(|_| made && !over) {
-        let api = secrets(context, order);
-        pki::sync_owner(&api, secret, &one.object, order.deletion).await?;
+    // Update the Secret's owner first: the write fails if the Secret has changed since it was read,
+    // and the retry then reads it again.
+    if let Some(secret) = observed_key.secret.as_ref().filter(|_| made && !over) {
+        let api = secrets(context, key_owner);
+        pki::sync_owner(
+            &api,
+            secret,
+            &observed_key.object,
+            key_owner.deletion_policy,
+        )
+        .await?;
     }
-    let before = one.key.state.phase;
-    one.key.state = state;
-    write_key(context, order, one, now).await?;
-    if made && one.secret.is_some() {
+    let before = observed_key.key.state.phase;
+    observed_key.key.state = state;
+    write_key_status(context, key_owner, observed_key, now).await?;
+    if made && observed_key.secret.is_some() {
         if over {
-            // A private key that will never sign again is only a risk.
-            delete(&secrets(context, order), &one.object.spec.secret_name).await?
+            // Delete the private key. It will never sign again, so keeping it is only a risk.
+            delete(
+                &secrets(context, key_owner),
+                &observed_key.object.spec.secret_name,
+            )
+            .await?
         } else {
-            annotate_secret(context, order, one, state).await?
+            annotate_secret(context, key_owner, observed_key, state).await?
         }
     }
     if before != state.phase {
-        report_transition(context, order, one, state.phase).await;
+        report_transition(context, key_owner, observed_key, state.phase).await;
     }
     Ok(())
 }
@@ -76,30 +90,34 @@ pub async fn apply_transition(
 /// Deletes the DkimKey of a selector.
 pub async fn delete_key(
     context: &Context,
-    order: &KeyOwner<'_>,
+    key_owner: &KeyOwner<'_>,
     selector: &str,
 ) -> Result<(), Error> {
-    delete(&keys(context, order), &format!("{}-{selector}", order.name)).await
+    delete(
+        &keys(context, key_owner),
+        &format!("{}-{selector}", key_owner.name),
+    )
+    .await
 }
 
-fn secrets(context: &Context, order: &KeyOwner<'_>) -> Api<Secret> {
-    Api::namespaced(context.client.clone(), order.namespace)
+fn secrets(context: &Context, key_owner: &KeyOwner<'_>) -> Api<Secret> {
+    Api::namespaced(context.client.clone(), key_owner.namespace)
 }
 
-fn keys(context: &Context, order: &KeyOwner<'_>) -> Api<DkimKey> {
-    Api::namespaced(context.client.clone(), order.namespace)
+fn keys(context: &Context, key_owner: &KeyOwner<'_>) -> Api<DkimKey> {
+    Api::namespaced(context.client.clone(), key_owner.namespace)
 }
 
-async fn write_key(
+async fn write_key_status(
     context: &Context,
-    order: &KeyOwner<'_>,
-    one: &ObservedKey,
+    key_owner: &KeyOwner<'_>,
+    observed_key: &ObservedKey,
     now: Timestamp,
 ) -> Result<(), Error> {
-    let (object, state) = (&one.object, one.key.state);
+    let (object, state) = (&observed_key.object, observed_key.key.state);
     let before = object.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(&before.conditions, object.metadata.generation, now);
-    match &one.public {
+    match &observed_key.public {
         Ok(_) => conditions.set(
             "KeyReady",
             true,
@@ -122,19 +140,19 @@ async fn write_key(
             ),
         ),
     }
-    let was_absent = one.key.absent_since.is_some();
-    let text = one.dns_check.text.clone();
-    match one.key.record {
-        RecordStatus::Present if one.dns_check.state == DnsState::Unknown => {
+    let was_absent = observed_key.key.absent_since.is_some();
+    let text = observed_key.dns_check.summary.clone();
+    match observed_key.key.record {
+        RecordStatus::Present if observed_key.dns_check.state == DnsState::Unknown => {
             conditions.set("RecordSeen", true, Reason::NotChecked, text);
         }
         RecordStatus::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
         RecordStatus::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
-        // A missing response does not clear an earlier absence.
+        // An unanswered DNS query does not clear an earlier finding that the record is missing.
         RecordStatus::Unknown if was_absent => {
             conditions.set("RecordSeen", false, Reason::RecordMissing, text);
         }
-        RecordStatus::Unknown => conditions.unknown("RecordSeen", Reason::NoAnswer, text),
+        RecordStatus::Unknown => conditions.set_unknown("RecordSeen", Reason::NoAnswer, text),
     }
     let text = format!("the key is {:?}", state.phase);
     conditions.set(
@@ -143,31 +161,34 @@ async fn write_key(
         Reason::InPhase,
         text,
     );
-    if one.key.record == RecordStatus::Absent
+    if observed_key.key.record == RecordStatus::Absent
         && find(&before.conditions, "RecordSeen")
             .is_some_and(|old| old.status == resource::ConditionStatus::True)
     {
         let text = format!(
             "the record of {} is gone: {}",
-            object.spec.selector, one.dns_check.text
+            object.spec.selector, observed_key.dns_check.summary
         );
-        context.warn(order.domain, "RecordGone", text).await;
+        context
+            .publish_warning(key_owner.domain, "RecordGone", text)
+            .await;
     }
-    let value = publish::record_text(one);
+    let value = publish::record_text(observed_key);
     let name = record_name(&object.spec.selector, &object.spec.domain);
     let status = json!({
         "observedGeneration": object.metadata.generation,
         "conditions": conditions.finish(&KEY_CONDITIONS),
         "phase": state.phase,
         "record": value.map(|value| json!({"name": name, "value": value})),
-        "ttlSeconds": one.dns_check.ttl.or(before.ttl_seconds),
-        "publishedTime": state.published.map(format_timestamp),
-        "activeTime": state.active.map(format_timestamp),
-        "retiringTime": state.retiring.map(format_timestamp),
+        "ttlSeconds": observed_key.dns_check.ttl.or(before.ttl_seconds),
+        "publishedTime": state.published_at.map(format_timestamp),
+        "activeTime": state.activated_at.map(format_timestamp),
+        "retiringTime": state.stopped_signing_at.map(format_timestamp),
     });
-    // Another controller owns the revision and the `Programmed` condition.
+    // Leave the revision and the `Programmed` condition out of the comparison, because the config
+    // controller owns them.
     let current = DkimKeyStatus {
-        conditions: own(&before.conditions, &KEY_CONDITIONS),
+        conditions: conditions_of_types(&before.conditions, &KEY_CONDITIONS),
         programmed_revision: None,
         ..before
     };
@@ -176,10 +197,19 @@ async fn write_key(
         return Ok(());
     }
     let name = object.name_any();
-    Ok(ssa::apply_status(&keys(context, order), Controller::DkimKey, &name, &status).await?)
+    Ok(ssa::apply_status(
+        &keys(context, key_owner),
+        Controller::DkimKey,
+        &name,
+        &status,
+    )
+    .await?)
 }
 
-fn own(conditions: &[resource::Condition], types: &[&str]) -> Vec<resource::Condition> {
+fn conditions_of_types(
+    conditions: &[resource::Condition],
+    types: &[&str],
+) -> Vec<resource::Condition> {
     let own = conditions
         .iter()
         .filter(|condition| types.contains(&condition.type_.as_str()));
@@ -189,18 +219,18 @@ fn own(conditions: &[resource::Condition], types: &[&str]) -> Vec<resource::Cond
 /// Records the key's state in annotations on its Secret, which can outlive the RelayDomain.
 async fn annotate_secret(
     context: &Context,
-    order: &KeyOwner<'_>,
-    one: &ObservedKey,
+    key_owner: &KeyOwner<'_>,
+    observed_key: &ObservedKey,
     state: KeyState,
 ) -> Result<(), Error> {
     let time = |time: Option<Timestamp>| time.map(format_timestamp);
     let annotations = json!({
         names::KEY_PHASE: format!("{:?}", state.phase),
-        names::KEY_PUBLISHED: time(state.published),
-        names::KEY_ACTIVE: time(state.active),
-        names::KEY_RETIRING: time(state.retiring),
+        names::KEY_PUBLISHED: time(state.published_at),
+        names::KEY_ACTIVE: time(state.activated_at),
+        names::KEY_RETIRING: time(state.stopped_signing_at),
     });
-    let there = one.secret.as_ref().map(ResourceExt::annotations);
+    let there = observed_key.secret.as_ref().map(ResourceExt::annotations);
     let current_value = |name: &String| {
         there
             .and_then(|annotations| annotations.get(name))
@@ -215,11 +245,11 @@ async fn annotate_secret(
         return Ok(());
     }
     let patch = json!({"metadata": {"annotations": annotations}});
-    let secrets = secrets(context, order);
+    let secrets = secrets(context, key_owner);
     let patch = Patch::Merge(&patch);
     match secrets
         .patch(
-            &one.object.spec.secret_name,
+            &observed_key.object.spec.secret_name,
             &PatchParams::default(),
             &patch,
         )
@@ -233,22 +263,25 @@ async fn annotate_secret(
 
 async fn report_transition(
     context: &Context,
-    order: &KeyOwner<'_>,
-    one: &ObservedKey,
+    key_owner: &KeyOwner<'_>,
+    observed_key: &ObservedKey,
     phase: KeyPhase,
 ) {
-    let selector = &one.object.spec.selector;
+    let selector = &observed_key.object.spec.selector;
     metrics::counter!("postroad_operator_dkim_transitions_total", "to" => format!("{phase:?}"))
         .increment(1);
     tracing::info!(
-        domain = one.object.spec.domain,
+        domain = observed_key.object.spec.domain,
         selector,
         ?phase,
         "a signing key moved on"
     );
     let reason = format!("Key{phase:?}");
     let text = match phase {
-        KeyPhase::Pending => format!("{selector} waits for its record: {}", one.dns_check.text),
+        KeyPhase::Pending => format!(
+            "{selector} waits for its record: {}",
+            observed_key.dns_check.summary
+        ),
         KeyPhase::Published => format!(
             "the record of {selector} is there; the key waits until nobody remembers that it was not"
         ),
@@ -260,20 +293,28 @@ async fn report_transition(
         }
         KeyPhase::Failed => format!(
             "{selector} signs no more: {}",
-            match &one.public {
-                Ok(_) => one.dns_check.text.clone(),
+            match &observed_key.public {
+                Ok(_) => observed_key.dns_check.summary.clone(),
                 Err(error) => error.to_string(),
             }
         ),
     };
     match phase {
         KeyPhase::Failed | KeyPhase::Revoked => {
-            context.warn(order.domain, &reason, text.clone()).await;
-            context.warn(&one.object, &reason, text).await;
+            context
+                .publish_warning(key_owner.domain, &reason, text.clone())
+                .await;
+            context
+                .publish_warning(&observed_key.object, &reason, text)
+                .await;
         }
         _ => {
-            context.info(order.domain, &reason, text.clone()).await;
-            context.info(&one.object, &reason, text).await;
+            context
+                .publish_info(key_owner.domain, &reason, text.clone())
+                .await;
+            context
+                .publish_info(&observed_key.object, &reason, text)
+                .await;
         }
     }
 }
@@ -285,7 +326,7 @@ pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Resu
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     for type_ in DOMAIN_CONDITIONS {
         let text = "the cluster does not relay for the domain; see the condition Accepted";
-        conditions.unknown(type_, Reason::NotAccepted, text);
+        conditions.set_unknown(type_, Reason::NotAccepted, text);
     }
     let status = json!({
         "conditions": conditions.finish(&DOMAIN_CONDITIONS),
@@ -293,49 +334,46 @@ pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Resu
         "dnsRecords": publish::dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     });
-    put_domain(context, domain, status).await
+    apply_domain_status(context, domain, status).await
 }
 
 /// Writes the DKIM part of a domain's status.
-pub async fn write_domain(
+pub async fn write_domain_status(
     context: &Context,
     domain: &RelayDomain,
     cluster: &RelayCluster,
-    wish: &DesiredKeys<'_>,
-    seen: &ObservedKeys,
+    desired: &DesiredKeys<'_>,
+    observed: &ObservedKeys,
     now: Timestamp,
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(&before.conditions, domain.metadata.generation, now);
-    let signing = seen
+    let signing = observed
         .keys
         .iter()
-        .filter(|one| one.key.state.phase == KeyPhase::Active);
+        .filter(|observed_key| observed_key.key.state.phase == KeyPhase::Active);
     let active: Vec<&str> = signing
         .clone()
-        .map(|one| one.key.selector.as_str())
+        .map(|observed_key| observed_key.key.selector.as_str())
         .collect();
-    let mut trouble = seen.problems.clone();
-    trouble.extend(
-        seen.keys
-            .iter()
-            .filter_map(|one| match (&one.public, one.key.state.phase) {
-                (
-                    _,
-                    KeyPhase::Retiring | KeyPhase::Retired | KeyPhase::Revoked | KeyPhase::Active,
-                ) => None,
-                (Err(text), _) => Some(format!("{}: {text}", one.key.selector)),
-                (Ok(_), phase) => Some(format!(
-                    "{} is {phase:?}: {}",
-                    one.key.selector, one.dns_check.text
-                )),
-            }),
-    );
-    let wanted = wish.dkim.is_some_and(|dkim| dkim.mode != DkimMode::Off);
-    let others = if trouble.is_empty() {
+    let mut problems = observed.problems.clone();
+    problems.extend(observed.keys.iter().filter_map(|observed_key| {
+        match (&observed_key.public, observed_key.key.state.phase) {
+            (_, KeyPhase::Retiring | KeyPhase::Retired | KeyPhase::Revoked | KeyPhase::Active) => {
+                None
+            }
+            (Err(text), _) => Some(format!("{}: {text}", observed_key.key.selector)),
+            (Ok(_), phase) => Some(format!(
+                "{} is {phase:?}: {}",
+                observed_key.key.selector, observed_key.dns_check.summary
+            )),
+        }
+    }));
+    let wanted = desired.dkim.is_some_and(|dkim| dkim.mode != DkimMode::Off);
+    let others = if problems.is_empty() {
         String::new()
     } else {
-        format!("; {}", trouble.join("; "))
+        format!("; {}", problems.join("; "))
     };
     match (wanted, active.is_empty()) {
         (false, _) => {
@@ -365,9 +403,9 @@ pub async fn write_domain(
             );
         }
     }
-    let records = publish::records(&seen.keys);
+    let records = publish::required_records(&observed.keys);
     match publish::describe_pending_changes(&records) {
-        _ if cluster.spec.dns.key_check == KeyCheck::None => conditions.unknown(
+        _ if cluster.spec.dns.key_check == KeyCheck::None => conditions.set_unknown(
             "DNSReady",
             Reason::NotChecked,
             "records are not looked for: dns.keyCheck of the RelayCluster is None",
@@ -381,7 +419,7 @@ pub async fn write_domain(
         Some(text) => conditions.set("DNSReady", false, Reason::RecordMissing, text),
     }
     let due = signing
-        .filter_map(|one| key_lifecycle::due(wish, &one.key))
+        .filter_map(|observed_key| key_lifecycle::successor_due_at(desired, &observed_key.key))
         .min();
     let status = json!({
         "conditions": conditions.finish(&DOMAIN_CONDITIONS),
@@ -389,18 +427,18 @@ pub async fn write_domain(
         "dnsRecords": records,
         "nextRotationTime": due.map(format_timestamp),
     });
-    put_domain(context, domain, status).await
+    apply_domain_status(context, domain, status).await
 }
 
 /// Writes this controller's part of a domain's status if it has changed.
-async fn put_domain(
+async fn apply_domain_status(
     context: &Context,
     domain: &RelayDomain,
     status: serde_json::Value,
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let current = ssa::without_nulls(json!({
-        "conditions": own(&before.conditions, &DOMAIN_CONDITIONS),
+        "conditions": conditions_of_types(&before.conditions, &DOMAIN_CONDITIONS),
         "activeSelectors": before.active_selectors,
         "dnsRecords": publish::dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dns::{AuthoritativeResolver, TxtAnswer};
 use parking_lot::Mutex;
-use resource::dkim::{Comparison, PublicKey};
+use resource::dkim::{PublicKey, RecordComparison};
 use resource::{DnsState, KeyCheck};
 
 use key_lifecycle::RecordStatus;
@@ -17,9 +17,9 @@ use crate::conditions::escape;
 /// Timeout for all queries about one record. A dead server costs a few seconds per address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of servers named per result in a status message.
-const NAMED_MAX: usize = 4;
+const LISTED_SERVERS_MAX: usize = 4;
 /// Maximum number of observed TXT values shown, and maximum bytes of each.
-const SHOWN_LIMITS: (usize, usize) = (4, 512);
+const OBSERVED_TXT_LIMITS: (usize, usize) = (4, 512);
 
 /// The result of checking a DKIM record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,13 +29,13 @@ pub struct RecordCheck {
     /// The result as shown in the domain's status.
     pub state: DnsState,
     /// The result to show if the record is expected to mark the key as revoked.
-    pub revoked: DnsState,
+    pub revoked_state: DnsState,
     /// The record's TTL, in seconds.
     pub ttl: Option<u32>,
     /// The TXT values that were found.
     pub observed: Vec<String>,
     /// A human-readable summary.
-    pub text: String,
+    pub summary: String,
 }
 
 /// Checks whether the TXT record at `name` publishes `key`.
@@ -61,10 +61,10 @@ pub async fn check_record(
         KeyCheck::None => RecordCheck {
             record: RecordStatus::Present,
             state: DnsState::Unknown,
-            revoked: DnsState::Unknown,
+            revoked_state: DnsState::Unknown,
             ttl: None,
             observed: Vec::new(),
-            text: "not looked for: dns.keyCheck of the RelayCluster is None".into(),
+            summary: "not looked for: dns.keyCheck of the RelayCluster is None".into(),
         },
     }
 }
@@ -79,41 +79,41 @@ pub struct RecordCheckCache(Mutex<HashMap<String, CachedCheck>>);
 
 #[derive(Debug)]
 struct CachedCheck {
-    when: Instant,
+    checked_at: Instant,
     key: PublicKey,
     check: KeyCheck,
-    found: RecordCheck,
+    result: RecordCheck,
 }
 
 impl RecordCheckCache {
     /// Returns the cached result if it is newer than `age` and is for the same key and check.
-    pub(super) fn recent(
+    pub(super) fn get_if_fresh(
         &self,
         name: &str,
         key: &PublicKey,
         check: KeyCheck,
         age: Duration,
     ) -> Option<RecordCheck> {
-        let looks = self.0.lock();
-        let look = looks.get(name)?;
-        let good = look.when.elapsed() < age && look.key == *key && look.check == check;
-        good.then(|| look.found.clone())
+        let cache = self.0.lock();
+        let cached = cache.get(name)?;
+        let good = cached.checked_at.elapsed() < age && cached.key == *key && cached.check == check;
+        good.then(|| cached.result.clone())
     }
 
     /// Caches the result of a check.
     pub(super) fn insert(&self, name: String, key: PublicKey, check: KeyCheck, found: RecordCheck) {
-        let mut looks = self.0.lock();
-        if looks.len() >= CACHE_ENTRIES_MAX {
-            looks.clear();
+        let mut cache = self.0.lock();
+        if cache.len() >= CACHE_ENTRIES_MAX {
+            cache.clear();
         }
         let when = Instant::now();
-        looks.insert(
+        cache.insert(
             name,
             CachedCheck {
-                when,
+                checked_at: when,
                 key,
                 check,
-                found,
+                result: found,
             },
         );
     }
@@ -130,17 +130,17 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
             TxtAnswer::Found { texts, ttl: own } => {
                 ttl = Some(ttl.map_or(*own, |ttl| ttl.max(*own)));
                 for text in texts {
-                    let shown = escape(text, SHOWN_LIMITS.1);
-                    if observed.len() < SHOWN_LIMITS.0 && !observed.contains(&shown) {
+                    let shown = escape(text, OBSERVED_TXT_LIMITS.1);
+                    if observed.len() < OBSERVED_TXT_LIMITS.0 && !observed.contains(&shown) {
                         observed.push(shown);
                     }
                 }
                 // Several records at one selector are undefined (RFC 6376 section 3.6.2.2).
                 match texts.as_slice() {
                     [text] => match key.compare(text) {
-                        Comparison::Same => same.push(server.clone()),
-                        Comparison::Revoked => revoked.push(server.clone()),
-                        Comparison::Other => other.push(server.clone()),
+                        RecordComparison::Same => same.push(server.clone()),
+                        RecordComparison::Revoked => revoked.push(server.clone()),
+                        RecordComparison::Other => other.push(server.clone()),
                     },
                     _ => other.push(server.clone()),
                 }
@@ -162,7 +162,7 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
         RecordStatus::Absent if other.is_empty() && revoked.is_empty() => DnsState::Missing,
         RecordStatus::Absent => DnsState::Mismatch,
     };
-    let void = match () {
+    let revoked_state = match () {
         () if !same.is_empty() || !other.is_empty() => DnsState::Mismatch,
         () if !silent.is_empty() || responses.is_empty() => DnsState::Unknown,
         () if !revoked.is_empty() => DnsState::Present,
@@ -179,17 +179,17 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
         text.extend(
             servers
                 .iter()
-                .take(NAMED_MAX)
+                .take(LISTED_SERVERS_MAX)
                 .map(|server| format!("{server} {what}")),
         );
     }
     RecordCheck {
         record,
         state,
-        revoked: void,
+        revoked_state,
         ttl,
         observed,
-        text: text.join("; "),
+        summary: text.join("; "),
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use resource::DkimAlgorithm;
 
-use super::super::keymaker::generate;
+use super::super::provision::generate;
 use super::*;
 
 use test_support::knot;
@@ -16,31 +16,31 @@ fn key() -> PublicKey {
     }
 }
 
-fn found(texts: &[&str]) -> TxtAnswer {
+fn txt_answer(texts: &[&str]) -> TxtAnswer {
     TxtAnswer::Found {
         texts: texts.iter().map(|text| (*text).to_owned()).collect(),
         ttl: 300,
     }
 }
 
-fn judged(responses: &[TxtAnswer]) -> (RecordStatus, DnsState, DnsState) {
+fn evaluate(responses: &[TxtAnswer]) -> (RecordStatus, DnsState, DnsState) {
     let responses: Vec<(String, TxtAnswer)> = responses
         .iter()
         .enumerate()
         .map(|(n, responses)| (format!("ns{n}"), responses.clone()))
         .collect();
     let found = evaluate_responses(&key(), &responses);
-    (found.record, found.state, found.revoked)
+    (found.record, found.state, found.revoked_state)
 }
 
 #[test]
 fn one_denial_means_absent_and_a_timeout_means_unknown() {
     let record = key().record();
-    let same = found(&[&record]);
+    let same = txt_answer(&[&record]);
     let silent = TxtAnswer::TempFail("no answer for 3 s".into());
     let missing = TxtAnswer::Missing;
-    let void = found(&["v=DKIM1; p="]);
-    let twice = found(&[&record, &record]);
+    let void = txt_answer(&["v=DKIM1; p="]);
+    let twice = txt_answer(&[&record, &record]);
     for (responses, expected) in [
         (
             vec![same.clone(), same.clone()],
@@ -75,7 +75,7 @@ fn one_denial_means_absent_and_a_timeout_means_unknown() {
             (RecordStatus::Absent, DnsState::Mismatch, DnsState::Present),
         ),
         (
-            vec![found(&["v=spf1 -all"]), same],
+            vec![txt_answer(&["v=spf1 -all"]), same],
             (RecordStatus::Absent, DnsState::Mismatch, DnsState::Mismatch),
         ),
         (
@@ -83,28 +83,31 @@ fn one_denial_means_absent_and_a_timeout_means_unknown() {
             (RecordStatus::Absent, DnsState::Mismatch, DnsState::Mismatch),
         ),
     ] {
-        assert_eq!(judged(&responses), expected, "{responses:?}");
+        assert_eq!(evaluate(&responses), expected, "{responses:?}");
     }
 }
 
 #[test]
 fn cached_check_matches_only_the_same_query() {
-    let looks = RecordCheckCache::default();
+    let cache = RecordCheckCache::default();
     let found = evaluate_responses(&key(), &[("ns".into(), TxtAnswer::Missing)]);
     let (age, check) = (Duration::from_secs(60), KeyCheck::Authoritative);
-    looks.insert("a".into(), key(), check, found.clone());
-    assert_eq!(looks.recent("a", &key(), check, age), Some(found));
-    assert_eq!(looks.recent("b", &key(), check, age), None);
-    assert_eq!(looks.recent("a", &key(), KeyCheck::Resolver, age), None);
-    assert_eq!(looks.recent("a", &key(), check, Duration::ZERO), None);
+    cache.insert("a".into(), key(), check, found.clone());
+    assert_eq!(cache.get_if_fresh("a", &key(), check, age), Some(found));
+    assert_eq!(cache.get_if_fresh("b", &key(), check, age), None);
+    assert_eq!(
+        cache.get_if_fresh("a", &key(), KeyCheck::Resolver, age),
+        None
+    );
+    assert_eq!(cache.get_if_fresh("a", &key(), check, Duration::ZERO), None);
     let other = PublicKey {
         bytes: vec![8; 32],
         ..key()
     };
-    assert_eq!(looks.recent("a", &other, check, age), None);
+    assert_eq!(cache.get_if_fresh("a", &other, check, age), None);
 }
 
-/// The zone's two name servers, which use the same port.
+/// The addresses of the test zone's two name servers, which listen on the same port.
 const SERVERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 1)),
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)),
@@ -121,7 +124,7 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
     let record = |text: &str| {
         format!(
             "pr20260101a._domainkey 300 TXT {}",
-            resource::dkim::split(text)
+            resource::dkim::format_zone_txt(text)
         )
     };
     // The root delegates the zone, and the first server also acts as the resolver.
@@ -132,20 +135,20 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
     let authorities = AuthoritativeResolver::with_name_servers(&[(SERVERS[0], port).into()])
         .expect("one resolver")
         .at_port(port);
-    let look = async || check_record(&authorities, KeyCheck::Authoritative, &name, &public).await;
+    let check = async || check_record(&authorities, KeyCheck::Authoritative, &name, &public).await;
 
-    let none = look().await;
+    let none = check().await;
     assert_eq!(
         (none.record, none.state),
         (RecordStatus::Absent, DnsState::Missing),
         "{none:?}"
     );
     let with = format!("{zone}{}\n", record(&public.record()));
-    first.zone("example.test", &with);
-    let half = look().await;
+    first.replace_zone("example.test", &with);
+    let half = check().await;
     assert_eq!(half.record, RecordStatus::Absent, "{half:?}");
-    second.zone("example.test", &with);
-    let both = look().await;
+    second.replace_zone("example.test", &with);
+    let both = check().await;
     assert_eq!(
         (both.record, both.ttl),
         (RecordStatus::Present, Some(300)),
@@ -154,15 +157,15 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
     let resolved = verify_by_resolver(&authorities, &name, &public).await;
     assert_eq!(resolved, RecordStatus::Present);
 
-    second.end();
-    let silent = look().await;
+    second.stop();
+    let silent = check().await;
     assert_eq!(
         (silent.record, silent.state),
         (RecordStatus::Unknown, DnsState::Unknown),
         "{silent:?}"
     );
     second = knot::Knot::start(SERVERS[1], port, &[]);
-    let lame = look().await;
+    let lame = check().await;
     assert_eq!(
         lame.record,
         RecordStatus::Unknown,
@@ -171,10 +174,10 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
     drop(second);
     let void = format!("{zone}{}\n", record(resource::dkim::REVOKED_RECORD));
     let _second = knot::Knot::start(SERVERS[1], port, &[("example.test", &void)]);
-    first.zone("example.test", &void);
-    let void = look().await;
+    first.replace_zone("example.test", &void);
+    let void = check().await;
     assert_eq!(
-        (void.record, void.revoked),
+        (void.record, void.revoked_state),
         (RecordStatus::Absent, DnsState::Present),
         "{void:?}"
     );
@@ -193,13 +196,13 @@ async fn verify_by_resolver(
 #[test]
 fn the_public_key_of_an_observed_record_is_shown() {
     let record = key().record();
-    let responses = [("ns".to_owned(), found(&[&record]))];
+    let responses = [("ns".to_owned(), txt_answer(&[&record]))];
     assert_eq!(evaluate_responses(&key(), &responses).observed, [record]);
 }
 
 #[test]
 fn observed_txt_values_are_escaped() {
-    let responses = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
+    let responses = [("ns".to_owned(), txt_answer(&["a\u{202e}\x1bb"]))];
     assert_eq!(
         evaluate_responses(&key(), &responses).observed,
         [r"a\u{202e}\u{1b}b"]

@@ -24,13 +24,14 @@ mod secrets;
 
 use secrets::SecretVersions;
 
-/// Each wake-up restarts a controller's debounce timer. Without a longer pause between them, a
-/// tenant who keeps changing a resource would postpone every reconcile for ever.
+/// Minimum interval between reconcile triggers. Each trigger restarts a controller's debounce
+/// timer, so without this pause a tenant who keeps changing a resource could postpone every
+/// reconcile forever.
 pub const WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cache of watched resources.
 #[derive(Clone)]
-pub struct Index {
+pub struct ResourceIndex {
     /// All RelayDomains.
     pub domains: Store<RelayDomain>,
     /// All signing keys.
@@ -49,11 +50,12 @@ pub struct Index {
     pub secrets: Arc<SecretVersions>,
 }
 
-impl Index {
+impl ResourceIndex {
     /// Waits until every kind has been listed once. Before that, conflicts between resources cannot
     /// be detected.
     pub async fn ready(&self) {
-        // The writers live as long as this program.
+        // Ignore the results: waiting fails only if a store's writer is dropped, and the watches
+        // run as long as the program.
         let _ = tokio::join!(
             self.domains.wait_until_ready(),
             self.keys.wait_until_ready(),
@@ -65,7 +67,7 @@ impl Index {
 }
 
 /// The APIs of the watched kinds.
-pub struct Kinds {
+pub struct WatchedApis {
     /// RelayDomains.
     pub domains: Api<RelayDomain>,
     /// Signing keys.
@@ -82,13 +84,13 @@ pub struct Kinds {
 /// stream yields when something changes that affects the nodes or a domain's conditions. Changes
 /// may be coalesced.
 pub fn start_watches(
-    kinds: Kinds,
+    kinds: WatchedApis,
     secrets: impl Stream<Item = watcher::Result<Event<PartialObjectMeta<Secret>>>> + Send + 'static,
     config: watcher::Config,
-) -> (Index, impl Stream<Item = ()> + Send + 'static) {
-    // One slot is enough, because each wake-up reconciles everything.
-    let (wake, woken) = mpsc::channel(1);
-    let index = Index {
+) -> (ResourceIndex, impl Stream<Item = ()> + Send + 'static) {
+    // A capacity of one is enough, because each notification reconciles everything.
+    let (wake, notifications) = mpsc::channel(1);
+    let index = ResourceIndex {
         domains: watch_kind(kinds.domains, config.clone(), wake.clone(), hash_domain),
         keys: watch_kind(kinds.keys, config.clone(), wake.clone(), hash_key),
         has_accounts: kinds.accounts.is_some(),
@@ -106,19 +108,25 @@ pub fn start_watches(
         secrets: Arc::default(),
     };
     let versions = index.secrets.clone();
-    tokio::spawn(wake_on("Secret", secrets, wake, move |event| {
-        versions.record(event)
-    }));
-    (index, paced(woken))
+    tokio::spawn(notify_on_relevant_events(
+        "Secret",
+        secrets,
+        wake,
+        move |event| versions.record(event),
+    ));
+    (index, throttled(notifications))
 }
 
-/// Yields wake-ups at least [`WAKE_INTERVAL`] apart.
-fn paced(woken: mpsc::Receiver<()>) -> impl Stream<Item = ()> + Send + 'static {
-    futures::stream::unfold((woken, Instant::now()), |(mut woken, next)| async move {
-        woken.recv().await?;
-        tokio::time::sleep_until(next).await;
-        Some(((), (woken, Instant::now() + WAKE_INTERVAL)))
-    })
+/// Yields the change notifications from the channel, at least [`WAKE_INTERVAL`] apart.
+fn throttled(notifications: mpsc::Receiver<()>) -> impl Stream<Item = ()> + Send + 'static {
+    futures::stream::unfold(
+        (notifications, Instant::now()),
+        |(mut notifications, next)| async move {
+            notifications.recv().await?;
+            tokio::time::sleep_until(next).await;
+            Some(((), (notifications, Instant::now() + WAKE_INTERVAL)))
+        },
+    )
 }
 
 fn watch_kind<K>(
@@ -140,14 +148,17 @@ where
     let changes = ChangeTracker(Arc::default(), hash_relevant);
     let events = reflector::reflector(writer, watcher::watcher(api, config).default_backoff());
     let kind = K::kind(&()).into_owned();
-    tokio::spawn(wake_on(kind, events, wake, move |event| {
-        changes.record(event)
-    }));
+    tokio::spawn(notify_on_relevant_events(
+        kind,
+        events,
+        wake,
+        move |event| changes.record(event),
+    ));
     reader
 }
 
-/// Sends a wake-up for each relevant event.
-async fn wake_on<K>(
+/// Sends a change notification on `wake` for each watch event that `is_relevant` accepts.
+async fn notify_on_relevant_events<K>(
     kind: impl std::fmt::Display,
     events: impl Stream<Item = watcher::Result<Event<K>>>,
     wake: mpsc::Sender<()>,
@@ -156,7 +167,7 @@ async fn wake_on<K>(
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
         match event {
-            // If the channel is full, a wake-up is already pending.
+            // If the channel is full, a notification is already pending.
             Ok(event) if is_relevant(&event) => drop(wake.try_send(())),
             Ok(_) => {}
             Err(error) => {
@@ -225,8 +236,8 @@ fn hash_domain(domain: &RelayDomain) -> u64 {
     ))
 }
 
-/// Hashes an object's generation and deletion state. The status is ignored, because the woken
-/// controller writes it.
+/// Hashes an object's generation and deletion state. The status is ignored, because the controller
+/// that this hash triggers writes it.
 fn hash_spec<K: Resource>(object: &K) -> u64 {
     let meta = object.meta();
     digest((
@@ -288,10 +299,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_of_changes_leaves_pauses_for_reconciling() {
-        let (wake, woken) = mpsc::channel(1);
+        let (wake, notifications) = mpsc::channel(1);
         tokio::spawn(async move { while wake.send(()).await.is_ok() {} });
         let start = Instant::now();
-        assert_eq!(paced(woken).take(3).count().await, 3);
+        assert_eq!(throttled(notifications).take(3).count().await, 3);
         assert!(start.elapsed() >= WAKE_INTERVAL * 2);
     }
 }

@@ -18,7 +18,7 @@ pub struct SecretVersions(Mutex<TrackedSecrets>);
 #[derive(Debug, Default)]
 struct TrackedSecrets {
     /// The Secrets that resources reference.
-    named: HashMap<SecretKey, Version>,
+    referenced: HashMap<SecretKey, Version>,
     /// The referenced Secrets seen so far in the current relist.
     listed: HashSet<SecretKey>,
 }
@@ -31,29 +31,36 @@ enum Version {
     /// The Secret's `resourceVersion`.
     Of(String),
     /// The Secret does not exist.
-    Gone,
+    Deleted,
 }
 
 impl SecretVersions {
     /// Returns whether a Secret is unchanged since it was read. `read` is its version at that time,
     /// or `None` if it did not exist. The first call starts tracking the Secret.
-    pub fn is_current(&self, place: SecretKey, read: Option<&str>) -> bool {
+    pub fn is_current(&self, secret_key: SecretKey, read: Option<&str>) -> bool {
         let mut seen = self.0.lock();
-        match seen.named.entry(place).or_insert(Version::NoEventYet) {
+        match seen
+            .referenced
+            .entry(secret_key)
+            .or_insert(Version::NoEventYet)
+        {
             Version::NoEventYet => true,
             Version::Of(version) => read == Some(version),
-            Version::Gone => read.is_none(),
+            Version::Deleted => read.is_none(),
         }
     }
 
     /// Records a watch event and returns whether it changed a referenced Secret.
     pub fn record(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
         let mut seen = self.0.lock();
-        let TrackedSecrets { named, listed } = &mut *seen;
-        let place = |secret: &PartialObjectMeta<Secret>| {
+        let TrackedSecrets {
+            referenced: named,
+            listed,
+        } = &mut *seen;
+        let secret_key = |secret: &PartialObjectMeta<Secret>| {
             (secret.namespace().unwrap_or_default(), secret.name_any())
         };
-        let mut set = |place: &SecretKey, version: Version| match named.get_mut(place) {
+        let mut set = |secret_key: &SecretKey, version: Version| match named.get_mut(secret_key) {
             Some(known) if *known != version => {
                 *known = version;
                 true
@@ -66,20 +73,22 @@ impl SecretVersions {
                 false
             }
             Event::InitApply(secret) | Event::Apply(secret) => {
-                let place = place(secret);
+                let secret_key = secret_key(secret);
                 let version = Version::Of(secret.resource_version().unwrap_or_default());
-                let changed = set(&place, version);
-                if matches!(event, Event::InitApply(_)) && named.contains_key(&place) {
-                    listed.insert(place);
+                let changed = set(&secret_key, version);
+                if matches!(event, Event::InitApply(_)) && named.contains_key(&secret_key) {
+                    listed.insert(secret_key);
                 }
                 changed
             }
-            Event::Delete(secret) => set(&place(secret), Version::Gone),
+            Event::Delete(secret) => set(&secret_key(secret), Version::Deleted),
             Event::InitDone => {
-                let gone = named.iter_mut().filter(|(place, version)| {
-                    !listed.contains(*place) && **version != Version::Gone
+                let gone = named.iter_mut().filter(|(secret_key, version)| {
+                    !listed.contains(*secret_key) && **version != Version::Deleted
                 });
-                let gone: Vec<()> = gone.map(|(_, version)| *version = Version::Gone).collect();
+                let gone: Vec<()> = gone
+                    .map(|(_, version)| *version = Version::Deleted)
+                    .collect();
                 !gone.is_empty()
             }
         }
@@ -111,7 +120,8 @@ mod tests {
         let versions = SecretVersions::default();
         assert!(!versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
-        // The watch may lag behind the reader.
+        // The watch may lag behind the reader, so an event for the version already read must not
+        // invalidate it.
         assert!(versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
         assert!(versions.record(&Event::Apply(secret("a", "2"))));

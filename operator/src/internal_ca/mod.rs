@@ -1,12 +1,12 @@
-//! Creates and rotates the CA of a RelayCluster. The crate `authority` decides; this module reads,
-//! asks and writes.
+//! Creates and rotates the CA of a RelayCluster. The `authority` crate chooses each step; this
+//! module reads the state, queries the nodes and writes the result.
 //!
-//! A reconcile publishes the bundle of the stored state, asks the nodes, and stores at most one
-//! step. The controllers of the pools issue the leaves, always with the stored signer.
+//! A reconcile publishes the CA bundle of the stored state, queries the nodes, and stores at most
+//! one step. The pool controllers issue the leaf certificates, always with the stored signing CA.
 
 use std::time::{Duration, SystemTime};
 
-use authority::{Ca, CaState, Phase, Source, Step, decide};
+use authority::{Ca, CaSource, CaState, Phase, RotationStep, next_rotation_step};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -20,19 +20,20 @@ use crate::{fail_point, lookup, names, namespace_and_name, pki};
 mod nodes;
 mod status;
 
-pub use status::{RotationWaits, Status};
+pub use status::{CaStatus, RotationWaits};
 
 /// Maximum length in characters of the annotation that requests a rotation. `status.caRotation`
 /// repeats its value.
 const REQUEST_CHARACTERS_MAX: usize = 253;
 
-/// Takes the next CA step. For a paused cluster, only publishes the bundle. See
-/// [`pki::apply_bundle`] for `outlives`.
+/// Creates the cluster's CA or takes the next rotation step. For a paused cluster, only publishes
+/// the CA bundle. `outlives` is the serialized RelayCluster if its queue must outlive it (see
+/// [`pki::apply_bundle`]).
 pub async fn reconcile(
     context: &Context,
     cluster: &RelayCluster,
     outlives: Option<String>,
-) -> Result<Status, Error> {
+) -> Result<CaStatus, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
@@ -43,24 +44,24 @@ pub async fn reconcile(
         .get(names::ROTATE_CA)
         .map(String::as_str);
     let source = match rotation_blocker(cluster, found.as_ref(), request) {
-        Some(reason) => Source::Unusable(reason),
+        Some(reason) => CaSource::Unusable(reason),
         None => read_source(&secrets, cluster, &domain).await?,
     };
     let paused = cluster.spec.paused;
-    let mut status = Status {
+    let mut status = CaStatus {
         state: None,
         source,
         paused,
-        waits_for: Vec::new(),
+        blocking_pods: Vec::new(),
     };
     let secret = match found {
         Some(found) => found,
         None if paused => return Ok(status),
         None => {
             let signer = match &status.source {
-                Source::Generated => generate(cluster, &domain, Duration::ZERO)?,
-                Source::Imported(ca) => ca.clone(),
-                Source::Unusable(_) => return Ok(status),
+                CaSource::Generated => generate(cluster, &domain, Duration::ZERO)?,
+                CaSource::Imported(ca) => ca.clone(),
+                CaSource::Unusable(_) => return Ok(status),
             };
             let first = CaState {
                 signer,
@@ -70,7 +71,7 @@ pub async fn reconcile(
             pki::create_ca(&secrets, cluster, &first).await?
         }
     };
-    let state = pki::state_of(&secret)?;
+    let state = pki::decode_ca_state(&secret)?;
     pki::apply_bundle(client, cluster, &state.bundle(), outlives).await?;
     status.state = Some(state.clone());
     if paused {
@@ -82,35 +83,38 @@ pub async fn reconcile(
         Phase::Stable => nodes::ObservedNodes::default(),
         _ => nodes::observe(client, namespace, name, &state).await?,
     };
-    let next = match decide(
+    let next = match next_rotation_step(
         &state,
         &status.source,
         request,
         &seen.nodes,
         Timestamp::now().as_second(),
     ) {
-        Step::Rest => return Ok(status),
-        Step::Wait(blocked) => {
+        RotationStep::Rest => return Ok(status),
+        RotationStep::Wait(blocked) => {
             seen.refresh_volumes(client, namespace, &blocked).await;
-            status.waits_for = blocked;
+            status.blocking_pods = blocked;
             return Ok(status);
         }
-        Step::Generate => {
+        RotationStep::Generate => {
             let mut ca = generate(cluster, &domain, Duration::ZERO)?;
-            // Older versions tell two CAs apart by their expiry.
+            // Give the new CA a different expiry, because older node versions tell two CAs apart
+            // only by that.
             if ca.not_after == state.signer.not_after {
                 ca = generate(cluster, &domain, Duration::from_secs(1))?;
             }
             state.begin(ca, request)
         }
-        Step::Import(ca) => state.begin(ca, request),
-        Step::Advance => state.advance(),
+        RotationStep::Import(ca) => state.begin(ca, request),
+        RotationStep::Advance => state.advance(),
     };
     pki::store_ca(&secrets, &secret, &next).await?;
-    fail_point::after("ca-step");
+    fail_point::crash_after("ca-step");
     let (_, text) = status::describe(&next.phase);
     tracing::info!(namespace, cluster = name, "{text}");
-    context.info(cluster, "CARotation", text.to_owned()).await;
+    context
+        .publish_info(cluster, "CARotation", text.to_owned())
+        .await;
     status.state = Some(next);
     Ok(status)
 }
@@ -119,8 +123,8 @@ pub async fn reconcile(
 /// another one. The CA may come from `postroad pki init` or from another namespace's backup.
 fn trust_domain(stored: Option<&Secret>, namespace: &str, cluster: &str) -> String {
     stored
-        .and_then(|secret| pki::state_of(secret).ok())
-        .and_then(|state| rpc::pki::cluster_of(&state.signer.certificate).ok())
+        .and_then(|secret| pki::decode_ca_state(secret).ok())
+        .and_then(|state| rpc::pki::cluster_name_from_ca(&state.signer.certificate).ok())
         .unwrap_or_else(|| names::trust_domain(namespace, cluster))
 }
 
@@ -129,7 +133,7 @@ fn generate(cluster: &RelayCluster, domain: &str, extra: Duration) -> Result<Ca,
     Ok(Ca::generate(domain, SystemTime::now(), life)?)
 }
 
-/// Returns the reason, if any, why no rotation may start regardless of the new CA.
+/// Returns the reason why no CA rotation may start, whatever the new CA is, or `None` if one may.
 fn rotation_blocker(
     cluster: &RelayCluster,
     stored: Option<&Secret>,
@@ -160,21 +164,21 @@ async fn read_source(
     secrets: &Api<Secret>,
     cluster: &RelayCluster,
     domain: &str,
-) -> Result<Source, Error> {
+) -> Result<CaSource, Error> {
     let Some(own) = &cluster.spec.internal_tls.ca_secret_name else {
-        return Ok(Source::Generated);
+        return Ok(CaSource::Generated);
     };
     let (namespace, _) = namespace_and_name(cluster)?;
     let imported = match lookup::get(secrets, own).await? {
-        Some(found) => Ca::import(&pki::entries(&found), domain, SystemTime::now())
+        Some(found) => Ca::import(&pki::secret_data(&found), domain, SystemTime::now())
             .map_err(|error| error.to_string()),
         None => Err(format!(
             "it does not exist; create it in the namespace {namespace}"
         )),
     };
     Ok(match imported {
-        Ok(ca) => Source::Imported(ca),
-        Err(reason) => Source::Unusable(format!(
+        Ok(ca) => CaSource::Imported(ca),
+        Err(reason) => CaSource::Unusable(format!(
             "the Secret {own} of internalTLS.caSecretName cannot be used: {reason}"
         )),
     })

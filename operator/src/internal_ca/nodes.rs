@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use authority::{CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Obstacle};
+use authority::{CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, RotationBlocker};
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -17,8 +17,8 @@ use crate::{names, pki};
 /// Maximum number of nodes queried concurrently. Each uses a socket and holds a metrics page in
 /// memory.
 const CONCURRENCY: usize = 16;
-/// A kubelet may see the pod change before the Secret change, so a pod that still lags is annotated
-/// again after this time.
+/// Interval at which a pod with outdated certificates is annotated again to refresh its volumes. A
+/// kubelet may see the first annotation before the Secret change.
 const REANNOTATE_AFTER: SignedDuration = SignedDuration::from_secs(15);
 
 /// A snapshot of a cluster's nodes.
@@ -47,10 +47,10 @@ pub async fn observe(
     let mut pods = api.list(&selected).await?.items;
     pods.retain(|pod| leaf_secret(pod).is_some() && !has_ended(pod));
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    // Without the type, every DKIM key would be listed too.
+    // Filter by Secret type, or every DKIM key would be listed too.
     let selected = selected.fields("type=kubernetes.io/tls");
     let leaves = secrets.list(&selected).await?.items;
-    let issuer = pki::issuer(&state.signer.certificate);
+    let issuer = pki::issuer_digest(&state.signer.certificate);
     let mut nodes = Vec::new();
     for batch in pods.chunks(CONCURRENCY) {
         let queries: Vec<_> = batch.iter().map(query_pod).collect();
@@ -58,7 +58,7 @@ pub async fn observe(
         for (pod, answer) in batch.iter().zip(answers) {
             nodes.push(Node {
                 name: pod.name_any(),
-                leaf: leaf(pod, &leaves, &issuer),
+                leaf: stored_leaf(pod, &leaves, &issuer),
                 report: answer,
             });
         }
@@ -86,13 +86,13 @@ fn leaf_secret(pod: &Pod) -> Option<&String> {
     )
 }
 
-fn leaf(pod: &Pod, leaves: &[Secret], issuer: &str) -> Option<Leaf> {
+fn stored_leaf(pod: &Pod, leaves: &[Secret], issuer: &str) -> Option<Leaf> {
     let secret = leaves
         .iter()
         .find(|one| one.metadata.name.as_ref() == leaf_secret(pod))?;
     Some(Leaf {
-        mark: CertFingerprint::from_leaf_pem(pki::certificate(secret)?)?,
-        by_signer: secret.annotations().get(names::ISSUED_BY)? == issuer,
+        fingerprint: CertFingerprint::from_leaf_pem(pki::certificate(secret)?)?,
+        signed_by_current_ca: secret.annotations().get(names::ISSUED_BY)? == issuer,
     })
 }
 
@@ -119,26 +119,27 @@ async fn query_pod(pod: &Pod) -> NodeReport {
 }
 
 impl ObservedNodes {
-    /// Changes an annotation of the pods that lag. Their kubelet then refreshes the volumes at once
-    /// instead of in about a minute.
+    /// Changes an annotation on the pods that have not loaded their new certificates. Their kubelet
+    /// then refreshes the volumes at once instead of in about a minute.
     pub async fn refresh_volumes(
         &self,
         client: &Client,
         namespace: &str,
-        blocked: &[(String, Obstacle)],
+        blocked: &[(String, RotationBlocker)],
     ) {
         let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
         let now = Timestamp::now();
-        let patch =
-            Patch::Merge(json!({"metadata": {"annotations": {names::REFRESHED: now.to_string()}}}));
+        let patch = Patch::Merge(
+            json!({"metadata": {"annotations": {names::VOLUMES_REFRESHED: now.to_string()}}}),
+        );
         for pod in &self.pods {
             let name = pod.name_any();
             let last = pod
                 .annotations()
-                .get(names::REFRESHED)
+                .get(names::VOLUMES_REFRESHED)
                 .and_then(|text| text.parse::<Timestamp>().ok());
             let recent = last.is_some_and(|last| now.duration_since(last) < REANNOTATE_AFTER);
-            if recent || !blocked.contains(&(name.clone(), Obstacle::NotLoaded)) {
+            if recent || !blocked.contains(&(name.clone(), RotationBlocker::NotLoaded)) {
                 continue;
             }
             if let Err(error) = api.patch(&name, &PatchParams::default(), &patch).await {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use authority::{Ca, CaState, Obstacle, Phase, Source};
+use authority::{Ca, CaSource, CaState, Phase, RotationBlocker};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -11,20 +11,20 @@ use serde_json::{Value, json};
 use crate::conditions::{Conditions, Reason};
 use crate::names;
 
-/// A CA counts as expiring this many seconds before its end, but never before it is due for
+/// A CA counts as expiring soon this many seconds before its expiry, but never before it is due for
 /// rotation.
-const ENDS_SOON_SECONDS: i64 = 60 * 24 * 60 * 60;
+const EXPIRES_SOON_SECONDS: i64 = 60 * 24 * 60 * 60;
 /// Poll interval while a rotation makes progress.
-const ROTATION_POLL: Duration = Duration::from_secs(2);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Poll interval for unresponsive nodes and for the user's CA Secret.
-const POLL: Duration = Duration::from_secs(15);
-/// A stalled rotation backs off by its waiting time divided by this, so short waits are barely
-/// extended.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// The poll interval of a stalled CA rotation is the time it has waited divided by this, so short
+/// waits are barely extended.
 const BACKOFF_DIVISOR: u32 = 10;
-/// Maximum backoff. Kubelets refresh volumes about this often.
+/// Maximum poll interval of a stalled CA rotation. Kubelets refresh volumes about this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of pods named in a status message.
-const NAMED_MAX: usize = 5;
+const LISTED_PODS_MAX: usize = 5;
 
 /// For each cluster with a waiting rotation: the number of pending pods, and when that number last
 /// changed.
@@ -33,9 +33,9 @@ pub struct RotationWaits(Mutex<HashMap<String, (usize, Instant)>>);
 
 impl RotationWaits {
     /// Records a reconcile. Returns how long the rotation has made no progress.
-    pub fn record(&self, cluster: String, status: &Status, now: Instant) -> Duration {
+    pub fn record(&self, cluster: String, status: &CaStatus, now: Instant) -> Duration {
         let mut all = self.0.lock();
-        let pods = status.waits_for.len();
+        let pods = status.blocking_pods.len();
         let same = all.remove(&cluster).filter(|(before, _)| *before == pods);
         let since = same.map_or(now, |(_, since)| since);
         if pods > 0 {
@@ -45,17 +45,18 @@ impl RotationWaits {
     }
 }
 
-/// The outcome of one reconcile.
-pub struct Status {
+/// The outcome of one reconcile of a cluster's CA.
+pub struct CaStatus {
     /// The CA state, or `None` if the cluster has no CA.
     pub(super) state: Option<CaState>,
-    pub(super) source: Source,
+    pub(super) source: CaSource,
     pub(super) paused: bool,
-    pub(super) waits_for: Vec<(String, Obstacle)>,
+    pub(super) blocking_pods: Vec<(String, RotationBlocker)>,
 }
 
-impl Status {
-    /// Sets the condition and the metrics. Returns when the CA expires.
+impl CaStatus {
+    /// Sets the `CertificateAuthorityReady` condition and the CA expiry metrics. Returns when the
+    /// CA expires.
     pub fn report(
         &self,
         namespace: &str,
@@ -72,7 +73,7 @@ impl Status {
         metrics::gauge!("postroad_operator_ca_expiry_timestamp_seconds", &labels)
             .set(ca.not_after as f64);
         metrics::gauge!("postroad_operator_ca_ends_soon_timestamp_seconds", &labels)
-            .set(ends_soon(ca) as f64);
+            .set(expires_soon_at(ca) as f64);
         Timestamp::from_second(ca.not_after).ok()
     }
 
@@ -90,28 +91,30 @@ impl Status {
     }
 
     /// Returns the requeue delay, at most `usual`. `waited` comes from [`RotationWaits::record`].
-    pub fn requeue(&self, usual: Duration, waited: Duration) -> Duration {
+    pub fn requeue_delay(&self, usual: Duration, waited: Duration) -> Duration {
         let rotates = !self.paused
             && self
                 .state
                 .as_ref()
                 .is_some_and(|state| state.phase != Phase::Stable);
-        let stuck = self
-            .waits_for
-            .iter()
-            .any(|(_, cause)| matches!(cause, Obstacle::Silent(_) | Obstacle::Ambiguous));
+        let stuck = self.blocking_pods.iter().any(|(_, cause)| {
+            matches!(
+                cause,
+                RotationBlocker::Silent(_) | RotationBlocker::Ambiguous
+            )
+        });
         match (rotates, &self.source) {
-            (false, Source::Generated) => usual,
+            (false, CaSource::Generated) => usual,
             (true, _) if !stuck => {
-                usual.min((waited / BACKOFF_DIVISOR).clamp(ROTATION_POLL, BACKOFF_MAX))
+                usual.min((waited / BACKOFF_DIVISOR).clamp(ROTATION_POLL_INTERVAL, BACKOFF_MAX))
             }
-            _ => usual.min(POLL),
+            _ => usual.min(SLOW_POLL_INTERVAL),
         }
     }
 
     fn condition(&self, cluster: &str, now: i64) -> (bool, Reason, String) {
         let Some(state) = &self.state else {
-            if let Source::Unusable(cause) = &self.source {
+            if let CaSource::Unusable(cause) = &self.source {
                 return (false, Reason::CASourceUnusable, cause.clone());
             }
             let secret = names::ca_secret(cluster);
@@ -126,13 +129,16 @@ impl Status {
             let (reason, text) = describe(&state.phase);
             let mut parts = vec![text.to_owned()];
             parts.extend(
-                self.waits_for
+                self.blocking_pods
                     .iter()
-                    .take(NAMED_MAX)
+                    .take(LISTED_PODS_MAX)
                     .map(|(pod, cause)| format!("{pod} {cause}")),
             );
-            if self.waits_for.len() > NAMED_MAX {
-                parts.push(format!("{} pods are awaited in all", self.waits_for.len()));
+            if self.blocking_pods.len() > LISTED_PODS_MAX {
+                parts.push(format!(
+                    "{} pods are awaited in all",
+                    self.blocking_pods.len()
+                ));
             }
             if self.paused {
                 parts.push("the rotation waits for paused: false".into());
@@ -144,7 +150,7 @@ impl Status {
             .strftime("%F")
             .to_string();
         let remedy = match &self.source {
-            Source::Unusable(cause) => {
+            CaSource::Unusable(cause) => {
                 return (
                     valid,
                     Reason::CASourceUnusable,
@@ -152,10 +158,10 @@ impl Status {
                 );
             }
             _ if self.paused => "it is not rotated until you set paused: false",
-            Source::Imported(_) => {
+            CaSource::Imported(_) => {
                 "to rotate it, put another CA into the Secret of internalTLS.caSecretName"
             }
-            Source::Generated => "the operator rotates it after two thirds of its lifetime",
+            CaSource::Generated => "the operator rotates it after two thirds of its lifetime",
         };
         if !valid {
             return (
@@ -164,7 +170,7 @@ impl Status {
                 format!("the CA expired on {day}; {remedy}"),
             );
         }
-        let reason = if now < ends_soon(ca) {
+        let reason = if now < expires_soon_at(ca) {
             Reason::Valid
         } else {
             Reason::EndsSoon
@@ -196,8 +202,8 @@ pub fn describe(phase: &Phase) -> (Reason, &'static str) {
     }
 }
 
-fn ends_soon(ca: &Ca) -> i64 {
-    ca.renew_at().max(ca.not_after - ENDS_SOON_SECONDS)
+fn expires_soon_at(ca: &Ca) -> i64 {
+    ca.renew_at().max(ca.not_after - EXPIRES_SOON_SECONDS)
 }
 
 #[cfg(test)]
@@ -207,18 +213,18 @@ mod tests {
     use super::*;
     use crate::pki::days;
 
-    fn status(life: u32, phase: Phase) -> Status {
+    fn status(life: u32, phase: Phase) -> CaStatus {
         let signer = Ca::generate("relay.mail", SystemTime::now(), days(life)).unwrap();
         let state = CaState {
             signer,
             phase,
             request: Some("1".into()),
         };
-        Status {
+        CaStatus {
             state: Some(state),
-            source: Source::Generated,
+            source: CaSource::Generated,
             paused: false,
-            waits_for: Vec::new(),
+            blocking_pods: Vec::new(),
         }
     }
 
@@ -234,11 +240,14 @@ mod tests {
             (1100, 0, 2),
             (1200, 1, 2),
         ] {
-            status.waits_for = (0..pods)
-                .map(|n| (format!("edge-{n}"), Obstacle::NotLoaded))
+            status.blocking_pods = (0..pods)
+                .map(|n| (format!("edge-{n}"), RotationBlocker::NotLoaded))
                 .collect();
             let waited = waits.record("relay".into(), &status, start + Duration::from_secs(second));
-            assert_eq!(status.requeue(Duration::MAX, waited).as_secs(), expected);
+            assert_eq!(
+                status.requeue_delay(Duration::MAX, waited).as_secs(),
+                expected
+            );
         }
     }
 
@@ -261,7 +270,7 @@ mod tests {
     #[test]
     fn rotation_status_names_pending_pods_until_complete() {
         let mut waiting = status(365, Phase::Retiring);
-        waiting.waits_for = vec![("edge-1".into(), Obstacle::Silent("refused".into()))];
+        waiting.blocking_pods = vec![("edge-1".into(), RotationBlocker::Silent("refused".into()))];
         let (good, _, text) = waiting.condition("relay", 0);
         assert!(good && text.contains("edge-1 does not report"), "{text}");
         assert_eq!(waiting.with_rotation(json!({})), json!({}));
@@ -273,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_paused_cluster_without_a_ca_says_what_to_do() {
-        let paused = Status {
+        let paused = CaStatus {
             state: None,
             paused: true,
             ..status(365, Phase::Stable)

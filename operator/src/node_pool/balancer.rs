@@ -6,14 +6,15 @@
 use k8s_openapi::api::core::v1::Service;
 use resource::ServiceType;
 
-/// Prefix of the annotations that AWS's controllers read.
-const AWS: &str = "service.beta.kubernetes.io/aws-load-balancer-";
-/// The class of EKS Auto Mode, whose default target type is `ip`.
+/// Prefix of the Service annotations that AWS's load balancer controllers read.
+const AWS_ANNOTATION_PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+/// The `loadBalancerClass` of EKS Auto Mode, whose default target type is `ip`.
 const AUTO_MODE_CLASS: &str = "eks.amazonaws.com/nlb";
-/// Part of a Classic Load Balancer's host name. An NLB has its region after `elb`.
-const CLASSIC_HOST: &str = ".elb.amazonaws.com";
+/// A substring that identifies the host name of an AWS Classic Load Balancer. An NLB's host name
+/// has its region after `elb`.
+const CLASSIC_HOSTNAME_PART: &str = ".elb.amazonaws.com";
 /// Annotation prefixes of Hetzner, Linode and Scaleway, whose balancers are always TCP proxies.
-const PROXIES: [&str; 3] = [
+const PROXY_ANNOTATION_PREFIXES: [&str; 3] = [
     "load-balancer.hetzner.cloud/",
     "service.beta.kubernetes.io/linode-loadbalancer-",
     "service.beta.kubernetes.io/scw-loadbalancer-",
@@ -22,7 +23,8 @@ const PROXIES: [&str; 3] = [
 /// Why a load balancer hides the addresses of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressHiding {
-    /// AWS annotations without a class or type, or a Classic Load Balancer that already exists.
+    /// An AWS Classic Load Balancer: one already exists, or the Service has AWS annotations without
+    /// a class or type.
     Classic,
     /// An NLB whose target group does not preserve client addresses.
     NotPreserved,
@@ -33,7 +35,8 @@ pub enum AddressHiding {
 }
 
 impl AddressHiding {
-    /// Examines the `declared` Service, and the `existing` one if there is one.
+    /// Returns why the load balancer would hide client addresses, judging by the `declared` Service
+    /// and the `existing` one, if any.
     pub fn detect(
         declared: &resource::Service,
         existing: Option<&Service>,
@@ -43,22 +46,27 @@ impl AddressHiding {
         }
         let annotations = &declared.annotations;
         let uses = |prefix: &str| annotations.keys().any(|key| key.starts_with(prefix));
-        if PROXIES.into_iter().any(uses) {
+        if PROXY_ANNOTATION_PREFIXES.into_iter().any(uses) {
             return Some(AddressHiding::Proxy);
         }
         if existing.is_some_and(has_classic_balancer) {
             return Some(AddressHiding::Classic);
         }
-        // The class of a LoadBalancer cannot be changed, and AWS's webhook may have set it.
+        // Prefer the existing Service's class: the class of a LoadBalancer cannot be changed, and
+        // AWS's webhook may have set it.
         let class = existing
             .and_then(|service| service.spec.as_ref())
             .filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
             .map_or(declared.load_balancer_class.as_deref(), |spec| {
                 spec.load_balancer_class.as_deref()
             });
-        let aws = |name: &str| annotations.get(&format!("{AWS}{name}")).map(String::as_str);
+        let aws = |name: &str| {
+            annotations
+                .get(&format!("{AWS_ANNOTATION_PREFIX}{name}"))
+                .map(String::as_str)
+        };
         let has_type = matches!(aws("type"), Some("external" | "nlb" | "nlb-ip"));
-        if uses(AWS) && class.is_none() && !has_type {
+        if uses(AWS_ANNOTATION_PREFIX) && class.is_none() && !has_type {
             return Some(AddressHiding::Classic);
         }
         let ip_targets = match aws("nlb-target-type") {
@@ -106,7 +114,7 @@ fn has_classic_balancer(service: &Service) -> bool {
         .into_iter()
         .flatten()
         .filter_map(|ingress| ingress.hostname.as_deref())
-        .any(|host| host.contains(CLASSIC_HOST))
+        .any(|host| host.contains(CLASSIC_HOSTNAME_PART))
 }
 
 /// Returns the value of `preserve_client_ip.enabled` in a list like `a=1,b=2`. The last occurrence
@@ -138,7 +146,12 @@ mod tests {
             load_balancer_class: class.map(Into::into),
             annotations: annotations
                 .iter()
-                .map(|(name, value)| (format!("{AWS}{name}"), (*value).to_owned()))
+                .map(|(name, value)| {
+                    (
+                        format!("{AWS_ANNOTATION_PREFIX}{name}"),
+                        (*value).to_owned(),
+                    )
+                })
                 .collect(),
             ..resource::Service::default()
         }
@@ -244,7 +257,7 @@ mod tests {
         for (name, value) in fields {
             if name == "loadBalancerClass" {
                 service.load_balancer_class = Some(value.into());
-            } else if name.starts_with(AWS) {
+            } else if name.starts_with(AWS_ANNOTATION_PREFIX) {
                 service.annotations.insert(name.into(), value.into());
             }
         }

@@ -20,14 +20,14 @@ fn certificates(client: &Client, namespace: &str) -> Api<Certificate> {
 
 /// Applies the Certificate and returns why it is not ready, if so. It never fails, because
 /// cert-manager problems must not block the rest of the pool.
-pub async fn request(
+pub async fn apply_certificate(
     client: &Client,
     name: &PoolName,
     owners: &Value,
     issuer: &IssuerRef,
     hostname: &str,
 ) -> Option<String> {
-    let secret = names::issued_secret(&name.object());
+    let secret = names::issued_secret(&name.object_name());
     let object = json!({
         "apiVersion": "cert-manager.io/v1", "kind": "Certificate",
         "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": owners},
@@ -38,7 +38,7 @@ pub async fn request(
     });
     let certificates = certificates(client, &name.namespace);
     match ssa::apply(&certificates, Controller::EdgePool, &object).await {
-        Ok(found) => not_ready(&found.data, found.metadata.generation).map(|reason| {
+        Ok(found) => not_ready_reason(&found.data, found.metadata.generation).map(|reason| {
             format!("cert-manager has not issued a certificate for {hostname} ({reason}); see `kubectl describe certificate {secret}`")
         }),
         Err(kube::Error::Api(status)) if status.code == 404 => {
@@ -49,9 +49,9 @@ pub async fn request(
 }
 
 /// Deletes the Certificate of a pool that names no issuer.
-pub async fn withdraw(client: &Client, name: &PoolName) -> Result<(), Error> {
+pub async fn delete_certificate(client: &Client, name: &PoolName) -> Result<(), Error> {
     let certificates = certificates(client, &name.namespace);
-    match delete_own(&certificates, &names::issued_secret(&name.object())).await {
+    match delete_own(&certificates, &names::issued_secret(&name.object_name())).await {
         // Without cert-manager, the permission may be missing, and the 404 is plain text, which
         // `get_opt` returns as an error.
         Err(Error::Api(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => Ok(()),
@@ -59,7 +59,7 @@ pub async fn withdraw(client: &Client, name: &PoolName) -> Result<(), Error> {
     }
 }
 
-fn not_ready(certificate: &Value, generation: Option<i64>) -> Option<&str> {
+fn not_ready_reason(certificate: &Value, generation: Option<i64>) -> Option<&str> {
     let mut conditions = certificate["status"]["conditions"]
         .as_array()
         .into_iter()
@@ -87,7 +87,7 @@ mod tests {
         let unknown_group = || async { (StatusCode::NOT_FOUND, "404 page not found") };
         let server: Router = Router::new().fallback(unknown_group);
         let client = Client::new(server, "mail");
-        let name = edge::name(&EdgePool::new("front", Default::default()), "mail");
-        withdraw(&client, &name).await.unwrap();
+        let name = edge::pool_name(&EdgePool::new("front", Default::default()), "mail");
+        delete_certificate(&client, &name).await.unwrap();
     }
 }

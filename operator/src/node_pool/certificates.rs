@@ -1,8 +1,8 @@
 //! The certificates that an edge pool presents to clients: the user's Secrets, one from
 //! cert-manager, or else a self-signed one.
 //!
-//! Nodes only know Secrets. [`provide`] turns the other two into entries of `secretNames`, so they
-//! work with every image.
+//! Nodes only know Secrets. [`resolve_certificates`] turns the other two into entries of
+//! `secretNames`, so they work with every image.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -32,12 +32,12 @@ pub struct ResolvedCertificates {
     /// The Secret with the self-signed certificate, if the pool uses it.
     self_signed: Option<String>,
     /// Why cert-manager's certificate is not ready.
-    pending: Option<String>,
+    pending_reason: Option<String>,
 }
 
 /// Requests or generates the certificate that a pool needs in addition to the user's Secrets.
 /// `running` is the pool's Deployment.
-pub async fn provide(
+pub async fn resolve_certificates(
     context: &Context,
     pool: &EdgePool,
     cluster: &RelayCluster,
@@ -51,10 +51,17 @@ pub async fn provide(
     let (mut issued, mut pending) = (None, None);
     let issuer = pool.spec.listeners.iter().find_map(Listener::issuer);
     if let Some(issuer) = issuer {
-        pending = cert_manager::request(client, name, &ssa::owner(pool), issuer, &hosts[0]).await;
+        pending = cert_manager::apply_certificate(
+            client,
+            name,
+            &ssa::owner_references(pool),
+            issuer,
+            &hosts[0],
+        )
+        .await;
         // The pool keeps its current certificate until the first one is issued, and never falls
         // back during a reissue.
-        let secret = names::issued_secret(&name.object());
+        let secret = names::issued_secret(&name.object_name());
         let in_use = mounted.as_ref().is_some_and(|all| all.contains(&secret));
         if in_use
             || secrets
@@ -67,16 +74,16 @@ pub async fn provide(
             issued = Some(secret);
         }
     } else {
-        cert_manager::withdraw(client, name).await?;
+        cert_manager::delete_certificate(client, name).await?;
     }
     let mut self_signed = None;
     if issued.is_none() && wants_self_signed(pool, mounted.as_deref()) {
         self_signed = Some(ensure_self_signed(&secrets, pool, name, &hosts).await?);
     }
     Ok(ResolvedCertificates {
-        pool: for_nodes(pool, issued.as_deref().or(self_signed.as_deref())),
+        pool: pool_for_nodes(pool, issued.as_deref().or(self_signed.as_deref())),
         self_signed,
-        pending,
+        pending_reason: pending,
     })
 }
 
@@ -100,12 +107,12 @@ fn mounted_secrets(deployment: &Deployment) -> Vec<String> {
 fn host_names(pool: &EdgePool, cluster: &RelayCluster, name: &PoolName) -> Vec<String> {
     let mut declared = pool.spec.hostname.iter().chain(&cluster.spec.hostname);
     let declared = declared.find_map(|text| parse_hostname(text).ok().flatten());
-    let service = format!("{}.{}", name.object(), name.namespace);
+    let service = format!("{}.{}", name.object_name(), name.namespace);
     let inside = [
         format!("{service}.svc"),
         format!("{service}.svc.cluster.local"),
         service,
-        name.object(),
+        name.object_name(),
     ];
     declared
         .into_iter()
@@ -142,7 +149,7 @@ fn wants_self_signed(pool: &EdgePool, mounted: Option<&[String]>) -> bool {
         .iter()
         .any(|one| matches!(one.tls_mode(), TlsMode::Implicit | TlsMode::Required));
     let wanted = needed || pool.spec.self_signed_certificate.unwrap_or(by_default);
-    wanted && offers_tls(pool) && edge::certificates(pool).is_empty()
+    wanted && offers_tls(pool) && edge::certificate_secrets(pool).is_empty()
 }
 
 /// Creates or renews the self-signed certificate and returns its Secret's name.
@@ -152,7 +159,7 @@ async fn ensure_self_signed(
     name: &PoolName,
     hosts: &[String],
 ) -> Result<String, Error> {
-    let secret = names::self_signed_secret(&name.object());
+    let secret = names::self_signed_secret(&name.object_name());
     if let Some(found) = secrets.get_opt(&secret).await? {
         if found.labels().get(names::POOL) != Some(&name.pool) {
             return Err(Error::Refused(format!(
@@ -167,16 +174,17 @@ async fn ensure_self_signed(
     let pair = self_signed::generate(hosts, SystemTime::now())?;
     let object = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls",
-        "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": ssa::owner(pool)},
+        "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": ssa::owner_references(pool)},
         "stringData": {"tls.crt": pair.certificate, "tls.key": pair.key},
     });
     ssa::apply(secrets, Controller::EdgePool, &object).await?;
     Ok(secret)
 }
 
-/// See [`ResolvedCertificates::pool`]. The added Secret comes first, which makes it the default: it
-/// is for the pool's own hostname.
-fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
+/// Builds [`ResolvedCertificates::pool`]: the pool without operator-only fields, with the Secret
+/// `added` on each TLS listener. That Secret is for the pool's own hostname, so it comes first and
+/// is the default.
+fn pool_for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
     let mut pool = pool.clone();
     pool.spec.self_signed_certificate = None;
     for listener in &mut pool.spec.listeners {
@@ -198,33 +206,38 @@ fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
 /// of each listener.
 pub async fn check_secrets(
     context: &Context,
-    provided: &ResolvedCertificates,
+    resolved: &ResolvedCertificates,
     namespace: &str,
     conditions: &mut Conditions<'_>,
 ) -> Result<Vec<ListenerStatus>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let (mut missing, mut expiries) = (Vec::new(), BTreeMap::new());
-    for name in edge::certificates(&provided.pool) {
+    for name in edge::certificate_secrets(&resolved.pool) {
         match lookup::get(&secrets, &name)
             .await?
             .as_ref()
             .and_then(pki::certificate)
         {
-            Some(certificate) => expiries.extend(pki::ends(certificate).map(|end| (name, end))),
+            Some(certificate) => {
+                expiries.extend(pki::certificate_expiry(certificate).map(|end| (name, end)))
+            }
             None => missing.push(name),
         }
     }
-    let (reason, text) = condition(provided, &missing);
+    let (reason, text) = certificates_ready_reason(resolved, &missing);
     conditions.set(
         "CertificatesReady",
         reason != Reason::CertificateMissing,
         reason,
         text,
     );
-    Ok(listeners(&provided.pool, &expiries))
+    Ok(listener_statuses(&resolved.pool, &expiries))
 }
 
-fn listeners(pool: &EdgePool, expiries: &BTreeMap<String, Timestamp>) -> Vec<ListenerStatus> {
+fn listener_statuses(
+    pool: &EdgePool,
+    expiries: &BTreeMap<String, Timestamp>,
+) -> Vec<ListenerStatus> {
     let all = pool.spec.listeners.iter();
     all.map(|listener| {
         let names = listener.tls.iter().flat_map(|tls| &tls.secret_names);
@@ -237,10 +250,13 @@ fn listeners(pool: &EdgePool, expiries: &BTreeMap<String, Timestamp>) -> Vec<Lis
     .collect()
 }
 
-fn condition(provided: &ResolvedCertificates, missing: &[String]) -> (Reason, String) {
+fn certificates_ready_reason(
+    resolved: &ResolvedCertificates,
+    missing: &[String],
+) -> (Reason, String) {
     const REMEDY: &str =
         "clients that verify certificates refuse it: set tls.issuerRef or tls.secretNames";
-    if let Some(reason) = &provided.pending {
+    if let Some(reason) = &resolved.pending_reason {
         (Reason::CertificateMissing, reason.clone())
     } else if !missing.is_empty() {
         let text = format!(
@@ -248,16 +264,16 @@ fn condition(provided: &ResolvedCertificates, missing: &[String]) -> (Reason, St
             missing.join(", ")
         );
         (Reason::CertificateMissing, text)
-    } else if let Some(secret) = &provided.self_signed {
+    } else if let Some(secret) = &resolved.self_signed {
         (
             Reason::SelfSigned,
             format!(
                 "the pool offers TLS with the self-signed certificate in the Secret {secret}; {REMEDY}, or selfSignedCertificate: false"
             ),
         )
-    } else if !edge::certificates(&provided.pool).is_empty() {
+    } else if !edge::certificate_secrets(&resolved.pool).is_empty() {
         (Reason::AsDeclared, "the Secrets are there".into())
-    } else if offers_tls(&provided.pool) {
+    } else if offers_tls(&resolved.pool) {
         (
             Reason::SelfSigned,
             format!(

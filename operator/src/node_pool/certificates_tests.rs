@@ -1,4 +1,4 @@
-//! Which certificate an edge pool gets, and what its status says.
+//! Tests which certificate an edge pool gets, and the resulting status.
 
 use resource::{EdgePoolStatus, RelayClusterSpec};
 use serde_json::Value;
@@ -23,10 +23,10 @@ fn self_signed_cert_is_default_only_for_new_pools() {
     plain.metadata.uid = Some("owner".into());
     assert!(wants_self_signed(&plain, None));
     for added in [None, Some("made")] {
-        let built = edge::build(
-            &for_nodes(&plain, added),
+        let built = edge::build_deployment(
+            &pool_for_nodes(&plain, added),
             &cluster(),
-            &edge::name(&plain, "mail"),
+            &edge::pool_name(&plain, "mail"),
             "image:1",
             "q:7100",
         );
@@ -34,7 +34,7 @@ fn self_signed_cert_is_default_only_for_new_pools() {
         assert_eq!(wants_self_signed(&plain, Some(&mounted)), added.is_some());
     }
     plain.status = Some(EdgePoolStatus {
-        listeners: listeners(&plain, &BTreeMap::new()),
+        listeners: listener_statuses(&plain, &BTreeMap::new()),
         ..EdgePoolStatus::default()
     });
     assert!(
@@ -57,22 +57,22 @@ fn self_signed_cert_is_default_only_for_new_pools() {
 }
 
 #[test]
-fn nodes_get_secret_names_and_no_field_that_older_programs_refuse() {
+fn nodes_get_secret_names_but_no_operator_only_fields() {
     let mut declared = pool(json!({"issuerRef": {"name": "ca"}, "secretNames": ["a"]}));
     declared.spec.self_signed_certificate = Some(true);
-    let spec = json!(for_nodes(&declared, Some("issued")).spec);
+    let spec = json!(pool_for_nodes(&declared, Some("issued")).spec);
     assert_eq!(
         spec["listeners"][0]["tls"],
         json!({"secretNames": ["issued", "a"]})
     );
     assert!(spec.get("selfSignedCertificate").is_none());
-    assert_eq!(for_nodes(&pool(Value::Null), None), pool(Value::Null));
+    assert_eq!(pool_for_nodes(&pool(Value::Null), None), pool(Value::Null));
 }
 
 #[test]
 fn the_hostname_is_that_of_the_pool_the_cluster_or_the_service() {
     let (mut pool, mut cluster) = (pool(Value::Null), cluster());
-    let name = edge::name(&pool, "mail");
+    let name = edge::pool_name(&pool, "mail");
     assert_eq!(host_names(&pool, &cluster, &name)[0], "front-edge.mail.svc");
     cluster.spec.hostname = Some("Mail.Bücher.example.".into());
     assert_eq!(
@@ -88,7 +88,7 @@ fn listener_status_has_earliest_expiry() {
     let pool = pool(json!({"secretNames": ["a", "b", "gone"]}));
     let at = |second| Timestamp::from_second(second).expect("a time");
     let ends = [("a".to_owned(), at(86_400)), ("b".to_owned(), at(60))];
-    let statuses = listeners(&pool, &ends.into());
+    let statuses = listener_statuses(&pool, &ends.into());
     assert_eq!(
         statuses[0].certificate_not_after.as_deref(),
         Some("1970-01-01T00:01:00Z")
@@ -96,22 +96,32 @@ fn listener_status_has_earliest_expiry() {
 }
 
 #[test]
-fn a_pool_says_which_certificates_it_lacks() {
+fn status_names_missing_certificates() {
     let provided = |tls| ResolvedCertificates {
         pool: pool(tls),
         self_signed: None,
-        pending: None,
+        pending_reason: None,
     };
-    assert_eq!(condition(&provided(Value::Null), &[]).0, Reason::SelfSigned);
     assert_eq!(
-        condition(&provided(json!({"mode": "Disabled"})), &[]).0,
+        certificates_ready_reason(&provided(Value::Null), &[]).0,
+        Reason::SelfSigned
+    );
+    assert_eq!(
+        certificates_ready_reason(&provided(json!({"mode": "Disabled"})), &[]).0,
         Reason::AsDeclared
     );
     let mut named = provided(json!({"secretNames": ["a"]}));
-    assert_eq!(condition(&named, &[]).0, Reason::AsDeclared);
-    assert!(condition(&named, &["a".into()]).1.ends_with(": a"));
+    assert_eq!(certificates_ready_reason(&named, &[]).0, Reason::AsDeclared);
+    assert!(
+        certificates_ready_reason(&named, &["a".into()])
+            .1
+            .ends_with(": a")
+    );
     named.self_signed = Some("a".into());
-    assert_eq!(condition(&named, &[]).0, Reason::SelfSigned);
-    named.pending = Some("why".into());
-    assert_eq!(condition(&named, &[]).0, Reason::CertificateMissing);
+    assert_eq!(certificates_ready_reason(&named, &[]).0, Reason::SelfSigned);
+    named.pending_reason = Some("why".into());
+    assert_eq!(
+        certificates_ready_reason(&named, &[]).0,
+        Reason::CertificateMissing
+    );
 }

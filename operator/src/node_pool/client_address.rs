@@ -26,21 +26,22 @@ const PROXIES_ENV: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
 /// The behavior of a pool whose `clientAddress` is unset. It is persisted in the annotation
 /// [`MISSING_CLIENT_ADDRESS`] on the Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Missing {
-    /// No client is permitted by its network.
+pub enum UnsetAddressPolicy {
+    /// Network-based permissions are disabled: no client may relay because of its address.
     Refuse,
     /// The pool predates the field, and its clients rely on network-based permissions.
     AsBefore,
 }
 
-impl Missing {
-    /// Determines the behavior from the Deployment. One without the annotation predates the field.
-    /// If the Deployment was deleted, the pool's status distinguishes an old pool from a new one.
-    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> Missing {
+impl UnsetAddressPolicy {
+    /// Determines how a pool treats an unset `clientAddress`. A Deployment without the annotation
+    /// predates that field. If the Deployment was deleted, the pool's status distinguishes an old
+    /// pool from a new one.
+    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> UnsetAddressPolicy {
         let before = match deployment {
             Some(found) => {
                 let kept = found.annotations().get(MISSING_CLIENT_ADDRESS);
-                kept.is_none_or(|kept| *kept != Missing::Refuse.text())
+                kept.is_none_or(|kept| *kept != UnsetAddressPolicy::Refuse.text())
             }
             None => find(&status.conditions, CONDITION).is_some_and(|condition| {
                 [Reason::ClientAddressAssumed, Reason::ClientAddressDeferred]
@@ -49,9 +50,9 @@ impl Missing {
             }),
         };
         if before {
-            Missing::AsBefore
+            UnsetAddressPolicy::AsBefore
         } else {
-            Missing::Refuse
+            UnsetAddressPolicy::Refuse
         }
     }
 
@@ -81,22 +82,26 @@ pub enum AddressSource {
 
 impl AddressSource {
     /// Determines a pool's source. `missing` applies if `clientAddress` is unset.
-    pub fn resolve(spec: &EdgePoolSpec, missing: Missing) -> AddressSource {
+    pub fn resolve(spec: &EdgePoolSpec, missing: UnsetAddressPolicy) -> AddressSource {
         let replaced = !spec.source_address_is_reliable();
         match (spec.client_address, missing) {
             (Some(ClientAddress::Connection), _) if replaced => AddressSource::Replaced,
             (Some(stated), _) => AddressSource::Stated(stated),
-            (None, Missing::Refuse) => AddressSource::Missing,
-            // Networks did not permit any client in older versions either.
-            (None, Missing::AsBefore) if replaced => AddressSource::Replaced,
-            (None, Missing::AsBefore) if spec.service.type_ == ServiceType::ClusterIP => {
+            (None, UnsetAddressPolicy::Refuse) => AddressSource::Missing,
+            // Kubernetes replaces client addresses here, so older versions did not permit any
+            // client by network either.
+            (None, UnsetAddressPolicy::AsBefore) if replaced => AddressSource::Replaced,
+            (None, UnsetAddressPolicy::AsBefore)
+                if spec.service.type_ == ServiceType::ClusterIP =>
+            {
                 AddressSource::Assumed
             }
-            (None, Missing::AsBefore) => AddressSource::Deferred,
+            (None, UnsetAddressPolicy::AsBefore) => AddressSource::Deferred,
         }
     }
 
-    /// Overrules `Connection` if the pool's load balancer is known to replace client addresses.
+    /// Replaces a source that trusts the connection's address with `Balancer` if the pool's load
+    /// balancer is known to replace client addresses.
     pub fn behind_balancer(self, spec: &EdgePoolSpec, existing: Option<&Service>) -> AddressSource {
         match AddressHiding::detect(&spec.service, existing) {
             Some(hidden) if self.trusts_connection_address() => AddressSource::Balancer(hidden),
@@ -136,7 +141,7 @@ impl AddressSource {
     }
 
     /// Returns the corresponding value of `--client-address`.
-    fn variable(self) -> &'static str {
+    fn flag_value(self) -> &'static str {
         match self {
             AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection) => {
                 "Connection"
@@ -150,13 +155,13 @@ impl AddressSource {
         }
     }
 
-    /// Writes the source into the pool's Deployment. `held_back` means that the nodes keep an older
-    /// image for now. Nodes without the variables are then not restarted for them, and get them
-    /// with the next image.
-    pub fn write(
+    /// Writes the client address source into the pool's Deployment. `held_back` means that the
+    /// nodes keep an older image for now. Nodes without the environment variables are then not
+    /// restarted to add them, and get them with the next image.
+    pub fn apply_to_deployment(
         self,
         spec: &EdgePoolSpec,
-        missing: Missing,
+        missing: UnsetAddressPolicy,
         running: Option<&Deployment>,
         held_back: bool,
         deployment: &mut Value,
@@ -168,19 +173,22 @@ impl AddressSource {
                 list.push(value);
             }
         };
-        // Versions that know the variable use it, and older ones use this flag. The older ones
+        // Newer versions read the environment variable, and older ones this flag. The older ones
         // permanently reject clients that newer ones defer, which is still better than an open
         // relay.
         if !self.trusts_connection_address() {
             add("args", json!(CLIENTS_HIDDEN_FLAG));
         }
         let pod = running.and_then(|running| running.spec.as_ref()?.template.spec.as_ref());
-        if held_back && pod.and_then(source).is_none() {
+        if held_back && pod.and_then(address_source_env).is_none() {
             return;
         }
         let trusted = spec.proxy_protocol.as_ref();
         let trusted = trusted.map_or(&[][..], |protocol| &protocol.trusted_networks);
-        add("env", json!({"name": SOURCE_ENV, "value": self.variable()}));
+        add(
+            "env",
+            json!({"name": SOURCE_ENV, "value": self.flag_value()}),
+        );
         add(
             "env",
             json!({"name": PROXIES_ENV, "value": trusted.join(",")}),
@@ -253,7 +261,7 @@ impl AddressSource {
         };
         match status {
             Some(status) => conditions.set(CONDITION, status, reason, text.clone()),
-            None => conditions.unknown(CONDITION, reason, text.clone()),
+            None => conditions.set_unknown(CONDITION, reason, text.clone()),
         }
         (!matches!(self, AddressSource::Stated(_) | AddressSource::Replaced)).then_some(text)
     }
@@ -271,7 +279,7 @@ fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
 }
 
 /// Returns the value of [`SOURCE_ENV`] in a pod spec.
-fn source(spec: &PodSpec) -> Option<&str> {
+fn address_source_env(spec: &PodSpec) -> Option<&str> {
     let mut variables = containers(spec).flat_map(|one| one.env.iter().flatten());
     let found = variables.find(|variable| variable.name == SOURCE_ENV)?;
     found.value.as_deref()
@@ -279,7 +287,7 @@ fn source(spec: &PodSpec) -> Option<&str> {
 
 /// Returns the spec for the nodes' pool file. Older versions reject unknown fields, and all
 /// versions get the removed settings by other means.
-pub fn for_nodes(spec: &EdgePoolSpec) -> EdgePoolSpec {
+pub fn spec_for_nodes(spec: &EdgePoolSpec) -> EdgePoolSpec {
     EdgePoolSpec {
         client_address: None,
         proxy_protocol: None,

@@ -27,10 +27,10 @@ struct Reconciled {
 }
 
 fn reconcile(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolStatus) -> Reconciled {
-    let missing = Missing::detect(running, status);
+    let missing = UnsetAddressPolicy::detect(running, status);
     let source = AddressSource::resolve(&pool.spec, missing).behind_balancer(&pool.spec, None);
     let mut deployment = legacy_deployment_json(pool);
-    source.write(&pool.spec, missing, running, false, &mut deployment);
+    source.apply_to_deployment(&pool.spec, missing, running, false, &mut deployment);
     let mut conditions = Conditions::new(&status.conditions, Some(1), Timestamp::UNIX_EPOCH);
     let event = source.set_condition(None, &mut conditions);
     Reconciled {
@@ -44,10 +44,11 @@ fn reconcile(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolSta
     }
 }
 
-/// Returns a Deployment as created by operators that predate the field.
+/// Returns an edge pool's Deployment as created by operators that predate the `clientAddress`
+/// field.
 fn legacy_deployment_json(pool: &EdgePool) -> Value {
-    let name = edge::name(pool, "mail");
-    edge::build(pool, &cluster(), &name, "image:1", "q:7100")
+    let name = edge::pool_name(pool, "mail");
+    edge::build_deployment(pool, &cluster(), &name, "image:1", "q:7100")
 }
 
 fn legacy_deployment(pool: &EdgePool) -> Deployment {
@@ -64,7 +65,7 @@ fn pod(deployment: &Deployment) -> Pod {
 }
 
 #[test]
-fn a_pool_that_is_made_without_the_field_permits_no_network_and_says_so() {
+fn new_pool_without_client_address_permits_no_network_and_warns() {
     for service in ["ClusterIP", "LoadBalancer", "NodePort"] {
         let pool = pool(service, json!({}));
         let first = reconcile(&pool, None, &EdgePoolStatus::default());
@@ -111,7 +112,7 @@ fn legacy_pool_assumes_address_or_defers_clients() {
             assert!(event.contains("spec.clientAddress"), "{event}");
             last = reconcile(&pool, Some(&last.deployment), &EdgePoolStatus::default());
         }
-        // The Deployment is deleted and recreated.
+        // Simulate a deleted Deployment: the status alone must preserve the legacy behavior.
         assert_eq!(
             reconcile(&pool, None, &last.status).source,
             source,
@@ -135,8 +136,8 @@ fn legacy_pool_is_exposed_only_after_nodes_update() {
     assert!(!new.source.trusts_connection_address());
     assert!(distrusts_connection_address(&pod(&new.deployment)));
 
-    let name = edge::name(&outside, "mail");
-    let type_ = |opening| edge::service(&outside, &name, opening)["spec"]["type"].clone();
+    let name = edge::pool_name(&outside, "mail");
+    let type_ = |exposure| edge::service(&outside, &name, exposure)["spec"]["type"].clone();
     let present = edge::service(&inside, &name, Exposure::Now);
     let present = serde_json::from_value(present).expect("a Service");
     assert_eq!(type_(Exposure::later(Some(&present))), "ClusterIP");
@@ -152,14 +153,14 @@ fn legacy_pool_is_exposed_only_after_nodes_update() {
 }
 
 #[test]
-fn no_service_replaces_addresses_before_every_node_knows() {
+fn traffic_policy_cluster_waits_until_all_nodes_are_updated() {
     let service = |policy: &str| json!({"service": {"type": "LoadBalancer", "externalTrafficPolicy": policy}, "clientAddress": "Connection"});
     let (local, replacing) = (pool("", service("Local")), pool("", service("Cluster")));
-    let policy = |pool: &EdgePool, opening| {
-        let name = edge::name(pool, "mail");
-        edge::service(pool, &name, opening)["spec"]["externalTrafficPolicy"].clone()
+    let policy = |pool: &EdgePool, exposure| {
+        let name = edge::pool_name(pool, "mail");
+        edge::service(pool, &name, exposure)["spec"]["externalTrafficPolicy"].clone()
     };
-    let looked = |pool: &EdgePool| {
+    let reconcile_pool = |pool: &EdgePool| {
         reconcile(
             pool,
             Some(&legacy_deployment(pool)),
@@ -167,12 +168,13 @@ fn no_service_replaces_addresses_before_every_node_knows() {
         )
     };
     assert!(!distrusts_connection_address(&pod(
-        &looked(&local).deployment
+        &reconcile_pool(&local).deployment
     )));
-    assert!(distrusts_connection_address(&pod(
-        &looked(&replacing).deployment
-    )));
-    assert_eq!(looked(&replacing).source, AddressSource::Replaced);
+    assert!(distrusts_connection_address(&pod(&reconcile_pool(
+        &replacing
+    )
+    .deployment)));
+    assert_eq!(reconcile_pool(&replacing).source, AddressSource::Replaced);
     let later = Exposure::Later(ServiceType::LoadBalancer);
     assert_eq!(policy(&replacing, later), "Local");
     assert_eq!(policy(&replacing, Exposure::Now), "Cluster");
@@ -183,7 +185,7 @@ fn no_service_replaces_addresses_before_every_node_knows() {
 fn older_versions_get_no_unknown_settings() {
     let trusted = json!({"clientAddress": "ProxyProtocol", "proxyProtocol": {"trustedNetworks": ["10.0.0.0/8", "fd00::/8"]}});
     let stated = pool("ClusterIP", trusted);
-    let file = json!(for_nodes(&stated.spec)).to_string();
+    let file = json!(spec_for_nodes(&stated.spec)).to_string();
     assert!(
         !file.contains("clientAddress") && !file.contains("proxyProtocol"),
         "{file}"
@@ -198,8 +200,14 @@ fn older_versions_get_no_unknown_settings() {
     // Nodes that keep their image for now do not get the new variables.
     let inside = pool("ClusterIP", json!({}));
     let (running, mut held) = (legacy_deployment(&inside), legacy_deployment_json(&inside));
-    let missing = Missing::AsBefore;
-    AddressSource::Assumed.write(&inside.spec, missing, Some(&running), true, &mut held);
+    let missing = UnsetAddressPolicy::AsBefore;
+    AddressSource::Assumed.apply_to_deployment(
+        &inside.spec,
+        missing,
+        Some(&running),
+        true,
+        &mut held,
+    );
     assert_eq!(
         held["spec"]["template"],
         legacy_deployment_json(&inside)["spec"]["template"]
@@ -207,9 +215,9 @@ fn older_versions_get_no_unknown_settings() {
     let old = pool("LoadBalancer", json!({}));
     let mut held = legacy_deployment_json(&old);
     let running = legacy_deployment(&old);
-    AddressSource::Deferred.write(
+    AddressSource::Deferred.apply_to_deployment(
         &old.spec,
-        Missing::AsBefore,
+        UnsetAddressPolicy::AsBefore,
         Some(&running),
         true,
         &mut held,
@@ -218,9 +226,9 @@ fn older_versions_get_no_unknown_settings() {
     assert!(!container["env"].to_string().contains(SOURCE_ENV));
     // Nodes that already have the variables keep them.
     let running = reconcile(&old, Some(&running), &EdgePoolStatus::default()).deployment;
-    AddressSource::Deferred.write(
+    AddressSource::Deferred.apply_to_deployment(
         &old.spec,
-        Missing::AsBefore,
+        UnsetAddressPolicy::AsBefore,
         Some(&running),
         true,
         &mut held,
@@ -229,19 +237,19 @@ fn older_versions_get_no_unknown_settings() {
     assert!(distrusts_connection_address(&pod(&kept)));
 }
 
-/// Older versions ignore the variable, so without the flag they would relay for everyone while the
-/// status reports 451.
+/// Older versions ignore `POSTROAD_CLIENT_ADDRESS`, so without `--clients-hidden` they would relay
+/// for everyone while the status claims that clients get 451.
 #[test]
 fn older_nodes_behind_a_balancer_permit_no_network() {
     for service in ["LoadBalancer", "NodePort"] {
         let pool = pool(service, json!({}));
-        let look = reconcile(
+        let reconciled = reconcile(
             &pool,
             Some(&legacy_deployment(&pool)),
             &EdgePoolStatus::default(),
         );
-        assert_eq!(look.source, AddressSource::Deferred);
-        let template = look
+        assert_eq!(reconciled.source, AddressSource::Deferred);
+        let template = reconciled
             .deployment
             .spec
             .as_ref()
@@ -254,12 +262,13 @@ fn older_nodes_behind_a_balancer_permit_no_network() {
             args.iter().any(|arg| arg == CLIENTS_HIDDEN_FLAG),
             "{args:?}"
         );
-        // The variable alone proves nothing, because an older version may ignore it.
-        let mut pod = pod(&look.deployment);
+        // A pod with only the environment variable must count as trusting addresses, because an
+        // older version may ignore the variable.
+        let mut pod = pod(&reconciled.deployment);
         let container = &mut pod.spec.as_mut().expect("a spec").containers[0];
         container.args = None;
         assert!(
-            source(pod.spec.as_ref().expect("a spec")).is_some()
+            address_source_env(pod.spec.as_ref().expect("a spec")).is_some()
                 && !distrusts_connection_address(&pod)
         );
     }
@@ -281,21 +290,24 @@ fn older_nodes_behind_a_balancer_permit_no_network() {
 fn connection_is_not_trusted_behind_nlb_annotations_without_a_class() {
     let annotations =
         json!({"service.beta.kubernetes.io/aws-load-balancer-nlb-target-type": "instance"});
-    let looked = |address: &str, class: Option<&str>| {
+    let reconcile_pool = |address: &str, class: Option<&str>| {
         let service =
             json!({"type": "LoadBalancer", "loadBalancerClass": class, "annotations": annotations});
         let pool = pool("", json!({"service": service, "clientAddress": address}));
         reconcile(&pool, None, &EdgePoolStatus::default())
     };
-    let classic = looked("Connection", None);
+    let classic = reconcile_pool("Connection", None);
     let node = pod(&classic.deployment);
     assert!(distrusts_connection_address(&node));
-    assert_eq!(source(node.spec.as_ref().unwrap()), Some("Unknown"));
+    assert_eq!(
+        address_source_env(node.spec.as_ref().unwrap()),
+        Some("Unknown")
+    );
     assert_eq!(classic.status.conditions[0].status, ConditionStatus::False);
     assert!(classic.event.unwrap().contains("loadBalancerClass"));
 
-    let nlb = looked("Connection", Some("service.k8s.aws/nlb"));
+    let nlb = reconcile_pool("Connection", Some("service.k8s.aws/nlb"));
     assert!(!distrusts_connection_address(&pod(&nlb.deployment)));
-    let proxied = looked("ProxyProtocol", None).source;
+    let proxied = reconcile_pool("ProxyProtocol", None).source;
     assert_eq!(proxied, AddressSource::Stated(ClientAddress::ProxyProtocol));
 }

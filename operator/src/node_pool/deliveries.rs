@@ -1,5 +1,5 @@
-//! DeliveryPool controller. Applies the objects from [`super::delivery`] for each queue that the
-//! pool delivers for, which is usually one.
+//! DeliveryPool controller. Applies the objects from [`super::delivery_specs`] for each queue that
+//! the pool delivers for, which is usually one.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use resource::{DeliveryPool, EdgePool, RelayCluster};
 use serde_json::{Value, json};
 
 use super::{
-    PoolObjects, check_spec, delivery, files, home, report_held_back, report_replicas, rollout,
-    upgrade_order, write_status,
+    PoolObjects, check_spec, delivery, files, load_cluster_info, report_held_back, report_replicas,
+    rollout, upgrade_order, write_status,
 };
 use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
@@ -21,7 +21,7 @@ use crate::image::require_architectures;
 use crate::names::{self, PoolName};
 use crate::namespace_and_name;
 use crate::pool::status::CLUSTER_GENERATION;
-use crate::pool::{build, image_of, list_in_cluster, refusal};
+use crate::pool::{build, image_of, list_in_cluster, rejection};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
 
@@ -31,14 +31,14 @@ pub async fn reconcile_delivery(
     context: Arc<Context>,
 ) -> Result<Action, Error> {
     let (namespace, _) = namespace_and_name(&*pool)?;
-    let name = delivery::name(&pool, namespace);
+    let name = delivery::pool_name(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
     // Start from the previous status, because server-side apply removes omitted fields.
     let mut state = json!(before);
     let outcome = apply_pool(&context, &pool, &name, &mut state, &mut conditions).await;
-    let refused = refusal::report(&context, &*pool, old, outcome, &mut conditions).await?;
+    let refused = rejection::report(&context, &*pool, old, outcome, &mut conditions).await?;
     conditions.summarize();
     state["selector"] = json!(name.selector_text());
     let (controller, conditions) = (
@@ -66,17 +66,17 @@ async fn apply_pool(
     let owners = if leftover::must_drain_queue(context, namespace, &name.cluster).await? {
         json!([])
     } else {
-        ssa::owner(pool)
+        ssa::owner_references(pool)
     };
-    let Some(home) = home(context, name, &owners, conditions).await? else {
+    let Some(cluster_info) = load_cluster_info(context, name, &owners, conditions).await? else {
         return Ok(());
     };
-    state[CLUSTER_GENERATION] = json!(home.cluster.metadata.generation);
+    state[CLUSTER_GENERATION] = json!(cluster_info.cluster.metadata.generation);
     if !check_spec(
         resource::encode::delivery_pool(namespace, &pool.spec).err(),
         conditions,
     ) {
-        return super::renew_only(context, name, &owners, &home.cluster).await;
+        return super::renew_certificate_only(context, name, &owners, &cluster_info.cluster).await;
     }
     let edges = list_in_cluster(context, namespace, |edge: &EdgePool| {
         edge.spec.cluster_ref.name == name.cluster
@@ -84,17 +84,19 @@ async fn apply_pool(
     let nodes = DeliveryNodes {
         pool,
         owners,
-        cluster: &home.cluster,
+        cluster: &cluster_info.cluster,
         edges: &edges.await?,
-        window_closed: home.window_closed.is_some(),
+        window_closed: cluster_info.window_closed.is_some(),
     };
-    let image = &home.image.image;
-    let deployment = nodes.apply(context, name, image, &home.queue).await?;
+    let image = &cluster_info.image.image;
+    let deployment = nodes
+        .apply(context, name, image, &cluster_info.queue_address)
+        .await?;
     report_replicas(&deployment, pool.spec.replicas, state, conditions);
-    report_held_back(&home, &deployment, state, conditions);
-    super::explain_pods(context, name, &deployment, conditions).await?;
-    let wanted = image_of(&home.cluster, &context.node_image);
-    for queue in &home.others {
+    report_held_back(&cluster_info, &deployment, state, conditions);
+    super::report_pod_startup_problems(context, name, &deployment, conditions).await?;
+    let wanted = image_of(&cluster_info.cluster, &context.node_image);
+    for queue in &cluster_info.other_queues {
         let other = leftover::extra_pool(name, &queue.name_any());
         let image = upgrade_order::choose_image(context, &other, queue, &wanted)
             .await?
@@ -104,7 +106,7 @@ async fn apply_pool(
         let text = format!(
             "the pool's nodes deliver what is left in a QueuePool that is to go; until then those of the Deployment {} deliver for the \
              QueuePool {}",
-            other.object(),
+            other.object_name(),
             queue.name_any()
         );
         conditions.set("Accepted", true, Reason::AsDeclared, text);
@@ -112,7 +114,7 @@ async fn apply_pool(
     Ok(())
 }
 
-/// The settings shared by a pool's nodes across all queues.
+/// The settings shared by a delivery pool's nodes across all queues that they deliver for.
 struct DeliveryNodes<'a> {
     pool: &'a DeliveryPool,
     owners: Value,
@@ -131,21 +133,22 @@ impl DeliveryNodes<'_> {
         queue: &str,
     ) -> Result<Deployment, Error> {
         let (pool, owners) = (self.pool, self.owners.clone());
-        let mut deployment = delivery::build(pool, self.cluster, name, image, queue, self.edges);
+        let mut deployment =
+            delivery::build_deployment(pool, self.cluster, name, image, queue, self.edges);
         deployment["metadata"]["ownerReferences"] = owners.clone();
         let pod = &mut deployment["spec"]["template"]["spec"];
         require_architectures(pod, &context.node_architectures);
-        let running = super::own::<Deployment>(context, name).await?;
-        rollout::gate(&mut deployment, running.as_ref(), self.window_closed);
+        let running = super::find_pool_object::<Deployment>(context, name).await?;
+        rollout::limit_restarts(&mut deployment, running.as_ref(), self.window_closed);
         let own = pool.name_any();
-        let file = |spec| build::document("DeliveryPool", &name.namespace, &own, &json!(spec));
+        let file = |spec| build::resource_json("DeliveryPool", &name.namespace, &own, &json!(spec));
         let objects = PoolObjects {
             controller: Controller::DeliveryPool,
             owners,
             replicas: pool.spec.replicas,
             listeners: Vec::new(),
             deployment,
-            files: files::delivery(&pool.spec).map(file).into(),
+            files: files::delivery_specs(&pool.spec).map(file).into(),
         };
         objects.apply(context, name, &self.cluster.spec).await
     }

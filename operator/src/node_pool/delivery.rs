@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use super::edge;
 use crate::index::smart_host_logins;
 use crate::names::{self, ADMIN_PORT, Component, DATA_DIR, PKI_DIR, POOL_DIR, PoolName};
-use crate::pool::build::{DeploymentParams, QUEUE_FLAG, any_address, deployment};
+use crate::pool::build::{DeploymentParams, QUEUE_FLAG, deployment, wildcard_address};
 use crate::ssa;
 use crate::template;
 
-/// Names and labels of a pool.
-pub fn name(pool: &DeliveryPool, namespace: &str) -> PoolName {
+/// Returns the identity from which a delivery pool's object names and labels are derived.
+pub fn pool_name(pool: &DeliveryPool, namespace: &str) -> PoolName {
     PoolName {
         namespace: namespace.into(),
         cluster: pool.spec.cluster_ref.name.clone(),
@@ -24,23 +24,25 @@ pub fn name(pool: &DeliveryPool, namespace: &str) -> PoolName {
 }
 
 /// Environment variable that restricts next hop connections to IPv4.
-const IPV4_ONLY: &str = "POSTROAD_IPV4_ONLY";
+const IPV4_ONLY_ENV: &str = "POSTROAD_IPV4_ONLY";
 /// Environment variable that requires TLS with the smart host but accepts any certificate.
-const ANY_CERTIFICATE: &str = "POSTROAD_SMART_HOST_ANY_CERTIFICATE";
-/// Names the file with the node's identity token. Older programs ignore a variable, but not a flag.
-const FEDERATED_TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
+const ANY_CERTIFICATE_ENV: &str = "POSTROAD_SMART_HOST_ANY_CERTIFICATE";
+/// Environment variable with the path of the node's workload identity token. It is a variable
+/// because older versions ignore an unknown variable but reject an unknown flag.
+const FEDERATED_TOKEN_FILE_ENV: &str = "AZURE_FEDERATED_TOKEN_FILE";
 /// Mount path of the workload identity token.
 const FEDERATED_TOKEN_DIR: &str = "/etc/postroad/identity";
 /// The audience that Microsoft Entra expects. The API server does not accept such a token.
 const FEDERATED_AUDIENCE: &str = "api://AzureADTokenExchange";
-/// The kubelet replaces the token before this lifetime ends.
+/// Lifetime of the workload identity token, in seconds. The kubelet replaces the token before it
+/// expires.
 const FEDERATED_TOKEN_SECONDS: u32 = 3600;
 
 /// Returns the spec for the nodes' pool file. Older versions fail to start on unknown fields or
-/// values, so those settings are passed as environment variables ([`variables`]), which older
+/// values, so those settings are passed as environment variables ([`env_variables`]), which older
 /// versions ignore. Smart hosts with a login are for newer versions only: without the login their
 /// mail would bounce, so it waits instead.
-pub fn for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
+pub fn spec_for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     let mut spec = spec.clone();
     spec.egress.ip_family = None;
     spec.egress.proxy = None;
@@ -54,14 +56,14 @@ pub fn for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     spec
 }
 
-/// Returns environment variables for the settings that [`for_nodes`] removes.
-fn variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
+/// Returns environment variables for the settings that [`spec_for_nodes`] removes.
+fn env_variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
     let egress = &spec.egress;
     let any_certificate = |host: &SmartHostSpec| host.tls() == SmartHostTls::Encrypted;
     let all = [
-        (IPV4_ONLY, egress.ip_family == Some(IpFamily::Ipv4)),
+        (IPV4_ONLY_ENV, egress.ip_family == Some(IpFamily::Ipv4)),
         (
-            ANY_CERTIFICATE,
+            ANY_CERTIFICATE_ENV,
             egress.smart_host.as_ref().is_some_and(any_certificate),
         ),
     ];
@@ -70,8 +72,9 @@ fn variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
     switches.chain(egress.proxy.iter().flat_map(proxy_variables))
 }
 
-/// The kubelet reads the Secret, so a password never appears in the Deployment. The reference is
-/// not optional: a pod without the Secret would bypass the proxy.
+/// Returns the environment variables for an egress proxy. The kubelet reads the URL from its
+/// Secret, so a password never appears in the Deployment. The reference is not optional, because a
+/// pod without the Secret would bypass the proxy.
 fn proxy_variables(proxy: &EgressProxy) -> Vec<Value> {
     let url = |name: &str| match &proxy.secret_name {
         Some(secret) => {
@@ -87,7 +90,7 @@ fn proxy_variables(proxy: &EgressProxy) -> Vec<Value> {
 }
 
 /// Builds a delivery pool's Deployment.
-pub fn build(
+pub fn build_deployment(
     pool: &DeliveryPool,
     cluster: &RelayCluster,
     name: &PoolName,
@@ -101,13 +104,13 @@ pub fn build(
     args.extend(["--pool".into(), POOL_DIR.into()]);
     args.extend(["--seal".into(), names::SEAL_DIR.into()]);
     args.extend(["--data".into(), DATA_DIR.into()]);
-    args.extend(["--admin-listen".into(), any_address(ADMIN_PORT)]);
+    args.extend(["--admin-listen".into(), wildcard_address(ADMIN_PORT)]);
     args.extend(["--log-format".into(), "json".into()]);
     if let Some(host) = &pool.spec.egress.hostname {
         args.extend(["--hostname".into(), host.clone()]);
     }
-    // The edges' names in MX records. Mail for a domain that lists them as a backup MX must not be
-    // sent to them.
+    // Pass the edges' host names, as used in MX records. Mail for a domain that lists them as a
+    // backup MX must not be sent to them.
     let mut names: Vec<String> = edges
         .iter()
         .map(|pool| edge::hostname(pool, &name.namespace))
@@ -116,8 +119,8 @@ pub fn build(
     if !names.is_empty() {
         args.extend(["--own-names".into(), names.join(",")]);
     }
-    // The journal must outlive the container but not the pod: a deleted pod has no connection that
-    // could still get a 250.
+    // The delivery journal must outlive the container but not the pod: a deleted pod has no
+    // connection that could still get a 250.
     let mut volumes = vec![
         json!({"name": "journal", "emptyDir": {}}),
         json!({"name": "seal", "secret": {"secretName": names::seal_secret(&name.cluster), "defaultMode": 0o440, "optional": true}}),
@@ -126,7 +129,7 @@ pub fn build(
         json!({"name": "journal", "mountPath": DATA_DIR}),
         json!({"name": "seal", "mountPath": names::SEAL_DIR, "readOnly": true}),
     ];
-    let mut variables: Vec<Value> = variables(&pool.spec).collect();
+    let mut variables: Vec<Value> = env_variables(&pool.spec).collect();
     if smart_host_logins(pool).any(SmartHostAuth::uses_workload_identity) {
         let source = json!({"serviceAccountToken": {
             "path": "token",
@@ -138,11 +141,11 @@ pub fn build(
         mounts
             .push(json!({"name": "identity", "mountPath": FEDERATED_TOKEN_DIR, "readOnly": true}));
         let file = format!("{FEDERATED_TOKEN_DIR}/token");
-        variables.push(json!({"name": FEDERATED_TOKEN_FILE, "value": file}));
+        variables.push(json!({"name": FEDERATED_TOKEN_FILE_ENV, "value": file}));
     }
     let mut made = deployment(DeploymentParams {
         name,
-        owners: ssa::owner(pool),
+        owners: ssa::owner_references(pool),
         replicas: pool.spec.replicas,
         image,
         args,
@@ -154,7 +157,8 @@ pub fn build(
         template: template::merge(&cluster.spec.template, &pool.spec.template),
         cluster,
     });
-    // An evicted node settles its transactions first, so its journal can be discarded.
+    // An evicted node first finishes its SMTP transactions and reports the results to the queue, so
+    // its journal can be discarded.
     let evictable =
         &mut made["spec"]["template"]["metadata"]["annotations"][names::EVICTABLE_VOLUMES];
     *evictable = match evictable.as_str() {
@@ -179,8 +183,8 @@ mod tests {
         let variables_of = |proxy: Value| {
             let spec = serde_json::from_value(json!({"egress": {"proxy": proxy}}));
             let spec: DeliveryPoolSpec = spec.expect("a pool");
-            assert_eq!(for_nodes(&spec), DeliveryPoolSpec::default());
-            variables(&spec).collect::<Vec<_>>()
+            assert_eq!(spec_for_nodes(&spec), DeliveryPoolSpec::default());
+            env_variables(&spec).collect::<Vec<_>>()
         };
         assert_eq!(
             variables_of(json!({"url": "http://p:3128", "noProxy": [".svc", "10.0.0.0/8"]})),
@@ -206,8 +210,9 @@ mod tests {
             let spec = serde_json::from_value(json!({"egress": {"smartHosts": [host]}}));
             let mut pool = DeliveryPool::new("out", spec.expect("a pool"));
             pool.metadata.uid = Some("u".into());
-            let name = name(&pool, "mail");
-            build(&pool, &cluster(), &name, "image:1", "q:7100", &[])["spec"]["template"].take()
+            let name = pool_name(&pool, "mail");
+            build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[])["spec"]["template"]
+                .take()
         };
         assert!(!pod("Certificate").to_string().contains("identity"));
 

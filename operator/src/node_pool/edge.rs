@@ -5,12 +5,12 @@ use resource::{EdgePool, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
 use serde_json::{Value, json};
 
 use crate::names::{ADMIN_PORT, Component, PKI_DIR, POOL_DIR, PoolName, TLS_DIR};
-use crate::pool::build::{DeploymentParams, QUEUE_FLAG, any_address, deployment};
+use crate::pool::build::{DeploymentParams, QUEUE_FLAG, deployment, wildcard_address};
 use crate::ssa;
 use crate::template;
 
-/// Names and labels of a pool.
-pub fn name(pool: &EdgePool, namespace: &str) -> PoolName {
+/// Returns the identity from which an edge pool's object names and labels are derived.
+pub fn pool_name(pool: &EdgePool, namespace: &str) -> PoolName {
     PoolName {
         namespace: namespace.into(),
         cluster: pool.spec.cluster_ref.name.clone(),
@@ -21,12 +21,17 @@ pub fn name(pool: &EdgePool, namespace: &str) -> PoolName {
 
 /// Returns the hostname that the pool's nodes use in SMTP.
 pub fn hostname(pool: &EdgePool, namespace: &str) -> String {
-    let service = || format!("{}.{namespace}.svc", name(pool, namespace).object());
+    let service = || {
+        format!(
+            "{}.{namespace}.svc",
+            pool_name(pool, namespace).object_name()
+        )
+    };
     pool.spec.hostname.clone().unwrap_or_else(service)
 }
 
 /// Builds an edge pool's Deployment.
-pub fn build(
+pub fn build_deployment(
     pool: &EdgePool,
     cluster: &RelayCluster,
     name: &PoolName,
@@ -38,14 +43,14 @@ pub fn build(
         .map(Into::into)
         .into();
     args.extend(["--pool".into(), POOL_DIR.into()]);
-    args.extend(["--admin-listen".into(), any_address(ADMIN_PORT)]);
+    args.extend(["--admin-listen".into(), wildcard_address(ADMIN_PORT)]);
     args.extend(["--log-format".into(), "json".into()]);
     args.extend(["--hostname".into(), hostname(pool, &name.namespace)]);
     let listen = |implicit: bool| {
         let wanted = spec.listeners.iter();
         let wanted =
             wanted.filter(|listener| (listener.tls_mode() == TlsMode::Implicit) == implicit);
-        let addresses = wanted.map(|listener| any_address(listener.container_port()));
+        let addresses = wanted.map(|listener| wildcard_address(listener.container_port()));
         addresses.collect::<Vec<String>>().join(",")
     };
     for (flag, addresses) in [("--listen", listen(false)), ("--listen-tls", listen(true))] {
@@ -53,7 +58,7 @@ pub fn build(
             args.extend([flag.into(), addresses]);
         }
     }
-    let secrets = certificates(pool);
+    let secrets = certificate_secrets(pool);
     if let Some(first) = secrets.first() {
         args.extend([
             "--tls".into(),
@@ -77,7 +82,7 @@ pub fn build(
         .collect();
     deployment(DeploymentParams {
         name,
-        owners: ssa::owner(pool),
+        owners: ssa::owner_references(pool),
         replicas: spec.replicas,
         image,
         args,
@@ -97,7 +102,7 @@ pub fn build(
 
 /// Returns the distinct certificate Secrets of all listeners. The first is the default for clients
 /// that request no known name.
-pub fn certificates(pool: &EdgePool) -> Vec<String> {
+pub fn certificate_secrets(pool: &EdgePool) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     let listeners = pool.spec.listeners.iter();
     for secret in
@@ -141,7 +146,7 @@ impl Exposure {
 
     /// Returns the effective Service type for the declared one. ClusterIP always applies, since it
     /// admits no new clients.
-    pub fn type_of(self, wanted: ServiceType) -> ServiceType {
+    pub fn effective_type(self, wanted: ServiceType) -> ServiceType {
         match self {
             Exposure::Later(present) if wanted != ServiceType::ClusterIP => present,
             _ => wanted,
@@ -152,7 +157,7 @@ impl Exposure {
 /// Builds an edge pool's Service.
 pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
     let wanted = &pool.spec.service;
-    let type_ = exposure.type_of(wanted.type_);
+    let type_ = exposure.effective_type(wanted.type_);
     let ports: Vec<Value> = pool
         .spec
         .listeners
@@ -184,8 +189,8 @@ pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {
-            "name": name.object(), "labels": name.labels(), "annotations": wanted.annotations,
-            "ownerReferences": ssa::owner(pool),
+            "name": name.object_name(), "labels": name.labels(), "annotations": wanted.annotations,
+            "ownerReferences": ssa::owner_references(pool),
         },
         "spec": spec,
     })

@@ -1,5 +1,5 @@
 //! Builds a pool's spec for several node versions. A node fails to start on an unknown field or
-//! value, so each version gets its own file ([`crate::names::NEWER_POOL_FILES`]). Pure.
+//! value, so each version gets its own file ([`crate::document_keys::NEWER_POOL_FILES`]). Pure.
 
 use resource::{Dane, DeliveryPoolSpec, EdgePoolSpec, MtaSts, SmtpExtension};
 
@@ -8,8 +8,8 @@ use super::logins::{self, MissingAuth};
 
 /// Returns the edge spec for versions without logins, for versions without milters, and for the
 /// current version.
-pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
-    let spec = client_address::for_nodes(spec);
+pub fn edge_specs(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
+    let spec = client_address::spec_for_nodes(spec);
     let newest = auth.with_login_fields(&spec).unwrap_or(spec);
     let mut older = EdgePoolSpec {
         authentication_id: None,
@@ -24,8 +24,8 @@ pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
 
 /// Returns the delivery spec for versions without `poolLimits`, without MTA-STS, without CA
 /// Secrets, and for the current version.
-pub fn delivery(spec: &DeliveryPoolSpec) -> [DeliveryPoolSpec; 4] {
-    let newest = super::delivery::for_nodes(spec);
+pub fn delivery_specs(spec: &DeliveryPoolSpec) -> [DeliveryPoolSpec; 4] {
+    let newest = super::delivery::spec_for_nodes(spec);
     let newer = resource::pool_for_older_nodes(&newest);
     let older = DeliveryPoolSpec {
         mta_sts: MtaSts::default(),
@@ -41,12 +41,12 @@ mod tests {
 
     use super::*;
     use crate::node_pool::tests::edge_pool;
-    use crate::pool::build::pool_file;
+    use crate::pool::build::pool_config_map;
 
-    /// Name and content of each file of the ConfigMap.
-    fn written<const N: usize>(specs: [Value; N]) -> Value {
-        let name = crate::node_pool::edge::name(&edge_pool(json!({})), "mail");
-        pool_file(&name, &json!([]), &specs.map(|spec| spec.to_string()))["data"].take()
+    /// Returns the data of the pool's ConfigMap (file name to content) for these per-version specs.
+    fn config_map_data<const N: usize>(specs: [Value; N]) -> Value {
+        let name = crate::node_pool::edge::pool_name(&edge_pool(json!({})), "mail");
+        pool_config_map(&name, &json!([]), &specs.map(|spec| spec.to_string()))["data"].take()
     }
 
     /// Returns the names of the files that contain `word`.
@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn each_edge_reads_only_the_fields_that_it_knows() {
         let of = |spec| {
-            let specs = edge(&edge_pool(spec).spec, MissingAuth::Require);
-            written(specs.map(|spec| json!(spec)))
+            let specs = edge_specs(&edge_pool(spec).spec, MissingAuth::Require);
+            config_map_data(specs.map(|spec| json!(spec)))
         };
         let files = of(json!({
             "listeners": [{"name": "submission", "protocol": "Submission", "port": 587}],
@@ -83,7 +83,7 @@ mod tests {
     fn each_delivery_node_reads_only_the_fields_that_it_knows() {
         let of = |spec| {
             let spec = serde_json::from_value(spec).expect("a pool");
-            written(delivery(&spec).map(|spec| json!(spec)))
+            config_map_data(delivery_specs(&spec).map(|spec| json!(spec)))
         };
         let limits = json!({"connections": 9});
         let files =

@@ -26,8 +26,9 @@ pub enum MissingAuth {
 }
 
 impl MissingAuth {
-    /// Determines the behavior from the Deployment. One without the annotation predates the field.
-    /// If the Deployment was deleted, the pool's status distinguishes an old pool from a new one.
+    /// Determines how a pool treats an unset `auth`. A Deployment without the annotation predates
+    /// that field. If the Deployment was deleted, the pool's status distinguishes an old pool from
+    /// a new one.
     pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> MissingAuth {
         let before = match deployment {
             Some(found) => {
@@ -35,7 +36,7 @@ impl MissingAuth {
                 kept.is_none_or(|kept| *kept != MissingAuth::Require.text())
             }
             None => find(&status.conditions, CONDITION)
-                .is_some_and(|said| said.reason == Reason::LoginNotStated.text()),
+                .is_some_and(|condition| condition.reason == Reason::LoginNotStated.text()),
         };
         if before {
             MissingAuth::Offer
@@ -134,7 +135,7 @@ mod tests {
     use resource::{Condition, EdgePool};
 
     use super::*;
-    use crate::node_pool::client_address::{AddressSource, Missing};
+    use crate::node_pool::client_address::{AddressSource, UnsetAddressPolicy};
     use crate::node_pool::edge;
     use crate::node_pool::tests::{cluster, edge_pool};
     use crate::pool::build;
@@ -150,17 +151,23 @@ mod tests {
     }
 
     fn made(pool: &EdgePool, missing: Option<MissingAuth>) -> Deployment {
-        let name = edge::name(pool, "mail");
-        let mut deployment = edge::build(pool, &cluster(), &name, "image:1", "q:7100");
-        let source = AddressSource::resolve(&pool.spec, Missing::Refuse);
-        source.write(&pool.spec, Missing::Refuse, None, false, &mut deployment);
+        let name = edge::pool_name(pool, "mail");
+        let mut deployment = edge::build_deployment(pool, &cluster(), &name, "image:1", "q:7100");
+        let source = AddressSource::resolve(&pool.spec, UnsetAddressPolicy::Refuse);
+        source.apply_to_deployment(
+            &pool.spec,
+            UnsetAddressPolicy::Refuse,
+            None,
+            false,
+            &mut deployment,
+        );
         if let Some(missing) = missing {
             missing.annotate(&mut deployment);
         }
         serde_json::from_value(deployment).expect("a Deployment")
     }
 
-    fn reported(pool: &EdgePool, missing: MissingAuth) -> Vec<Condition> {
+    fn login_conditions(pool: &EdgePool, missing: MissingAuth) -> Vec<Condition> {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         missing.set_condition(&pool.spec, &mut conditions);
         conditions.finish(&[CONDITION])
@@ -176,7 +183,10 @@ mod tests {
         let pool = pool(json!({}));
         let new = MissingAuth::detect(None, &EdgePoolStatus::default());
         assert_eq!(auth(&pool, new), Some(AuthUse::Required));
-        assert_eq!(reported(&pool, new)[0].reason, Reason::AsDeclared.text());
+        assert_eq!(
+            login_conditions(&pool, new)[0].reason,
+            Reason::AsDeclared.text()
+        );
         let running = made(&pool, Some(new));
         assert_eq!(
             MissingAuth::detect(Some(&running), &EdgePoolStatus::default()),
@@ -187,11 +197,11 @@ mod tests {
         assert_eq!(old, MissingAuth::Offer);
         assert_eq!(auth(&pool, old), None, "its file does not change");
         let status = EdgePoolStatus {
-            conditions: reported(&pool, old),
+            conditions: login_conditions(&pool, old),
             ..EdgePoolStatus::default()
         };
         assert!(status.conditions[0].message.contains("submission"));
-        // The Deployment is deleted and recreated.
+        // Simulate a deleted Deployment: the status alone must preserve the legacy behavior.
         assert_eq!(MissingAuth::detect(None, &status), old);
         assert_eq!(
             MissingAuth::detect(Some(&made(&pool, Some(old))), &status),
@@ -206,39 +216,40 @@ mod tests {
             for missing in [MissingAuth::Require, MissingAuth::Offer] {
                 let auth = auth(&pool, missing).expect("older programs do not know it");
                 assert_eq!(format!("{auth:?}"), written);
-                let said = &reported(&pool, missing)[0];
+                let condition = &login_conditions(&pool, missing)[0];
                 assert_eq!(
-                    said.reason == Reason::AsDeclared.text(),
+                    condition.reason == Reason::AsDeclared.text(),
                     is_required,
-                    "{said:?}"
+                    "{condition:?}"
                 );
             }
         }
     }
 
-    /// Otherwise an edge that keeps an older image would fail to start.
+    /// The oldest pool file must have no login fields, or an edge that keeps an older image would
+    /// fail to start.
     #[test]
-    fn programs_that_are_older_than_logins_can_read_their_file() {
+    fn versions_without_logins_can_read_their_pool_file() {
         let pool = pool(json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}));
         let file = json!(without_login_fields(&pool.spec)).to_string();
         assert!(
             !file.contains("auth") && !file.contains("clearText"),
             "{file}"
         );
-        let name = edge::name(&pool, "mail");
+        let name = edge::pool_name(&pool, "mail");
         let with_login_fields = json!(MissingAuth::Offer.with_login_fields(&pool.spec)).to_string();
         assert!(
             with_login_fields.contains("clearTextLoginNetworks"),
             "{with_login_fields}"
         );
-        let files = build::pool_file(
+        let files = build::pool_config_map(
             &name,
             &json!([]),
             &[file.clone(), with_login_fields.clone(), with_login_fields],
         );
         let names: Vec<&String> = files["data"].as_object().expect("files").keys().collect();
         assert_eq!(names, [".pool", "pool.yaml"]);
-        let files = build::pool_file(&name, &json!([]), &[&file; 3].map(String::clone));
+        let files = build::pool_config_map(&name, &json!([]), &[&file; 3].map(String::clone));
         assert_eq!(files["data"].as_object().expect("files").len(), 1);
     }
 }

@@ -1,8 +1,8 @@
 //! Controllers for edge and delivery pools, whose diskless nodes run as Deployments and drain on
 //! shutdown.
 //!
-//! The two differ in arguments, ports and Services ([`edge`], [`delivery`]). This module has the
-//! shared reconcile steps, and [`build`] has the shared objects.
+//! The two differ in arguments, ports and Services ([`edge_specs`], [`delivery`]). This module has
+//! the shared reconcile steps, and [`build_deployment`] has the shared objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +28,9 @@ use crate::names::{self, PoolName};
 use crate::namespace_and_name;
 use crate::network;
 use crate::pki;
-use crate::pool::maintenance::Schedule;
+use crate::pool::maintenance::MaintenanceSchedule;
 use crate::pool::status::{self, CLUSTER_GENERATION};
-use crate::pool::{build, image_of, refusal, renew_leaf, startup};
+use crate::pool::{build, image_of, rejection, renew_leaf, startup};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
 use rollout::report_replicas;
@@ -67,33 +67,38 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 struct ClusterInfo {
     cluster: RelayCluster,
     image: ImageChoice,
-    /// Why restarts wait for a maintenance window.
+    /// The status message if restarts must wait for a maintenance window, or `None` if they are
+    /// allowed.
     window_closed: Option<String>,
-    queue: String,
+    queue_address: String,
     /// Other queues, for which a delivery pool temporarily runs extra nodes.
-    others: Vec<QueuePool>,
+    other_queues: Vec<QueuePool>,
 }
 
 /// Reconciles one EdgePool.
 pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Result<Action, Error> {
     let (namespace, _) = namespace_and_name(&*pool)?;
-    let name = edge::name(&pool, namespace);
+    let name = edge::pool_name(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
-    let running = own::<Deployment>(&context, &name).await?;
-    let missing = client_address::Missing::detect(running.as_ref(), &before);
-    let service = own::<Service>(&context, &name).await?;
+    let running = find_pool_object::<Deployment>(&context, &name).await?;
+    let missing = client_address::UnsetAddressPolicy::detect(running.as_ref(), &before);
+    let service = find_pool_object::<Service>(&context, &name).await?;
     let source = client_address::AddressSource::resolve(&pool.spec, missing);
     let clients = ClientSettings {
         source: source.behind_balancer(&pool.spec, service.as_ref()),
         service,
         missing,
         auth: logins::MissingAuth::detect(running.as_ref(), &before),
-        running,
+        deployment: running,
     };
-    // The operator's own node image is known to support the field.
-    let image = clients.running.as_ref().and_then(upgrade_order::image_of);
+    // Warn about old images only if the image is not the operator's default, which is known to
+    // support `clientAddress`.
+    let image = clients
+        .deployment
+        .as_ref()
+        .and_then(upgrade_order::image_of);
     let image = image.filter(|image| *image != context.node_image);
     if let Some(text) = clients.source.set_condition(image, &mut conditions) {
         warn_once(&context, &*pool, old, clients.source.event_reason(), text).await;
@@ -103,7 +108,7 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     let mut state = json!(before);
     let outcome = apply_edge_pool(&context, &pool, &name, clients, &mut state, &mut conditions);
     let outcome = outcome.await;
-    let refused = refusal::report(&context, &*pool, old, outcome, &mut conditions).await?;
+    let refused = rejection::report(&context, &*pool, old, outcome, &mut conditions).await?;
     conditions.summarize();
     state["selector"] = json!(name.selector_text());
     let known = [
@@ -123,16 +128,16 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
 /// An edge pool's client address and login settings, with the objects they were derived from.
 struct ClientSettings {
     source: client_address::AddressSource,
-    missing: client_address::Missing,
+    missing: client_address::UnsetAddressPolicy,
     auth: logins::MissingAuth,
     /// The pool's Deployment, if there is one.
-    running: Option<Deployment>,
+    deployment: Option<Deployment>,
     /// The pool's Service, if there is one.
     service: Option<Service>,
 }
 
 /// Returns the pool's object of kind `K`, if the operator has created it.
-async fn own<K>(context: &Context, name: &PoolName) -> Result<Option<K>, Error>
+async fn find_pool_object<K>(context: &Context, name: &PoolName) -> Result<Option<K>, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
         + Clone
@@ -144,7 +149,7 @@ where
     let found = api.list(&selected).await?.items;
     Ok(found
         .into_iter()
-        .find(|one| one.name_any() == name.object()))
+        .find(|one| one.name_any() == name.object_name()))
 }
 
 /// Publishes a warning event, unless an existing condition already has the same message.
@@ -158,7 +163,7 @@ async fn warn_once<K>(
     K: kube::Resource<DynamicType = ()>,
 {
     if before.iter().all(|old| !has_message(old, &text)) {
-        context.warn(object, reason, text).await;
+        context.publish_warning(object, reason, text).await;
     }
 }
 
@@ -173,29 +178,32 @@ async fn apply_edge_pool(
     conditions: &mut Conditions<'_>,
 ) -> Result<(), Error> {
     let (namespace, own) = (&name.namespace, &name.pool);
-    let owners = ssa::owner(pool);
-    let Some(home) = home(context, name, &owners, conditions).await? else {
+    let owners = ssa::owner_references(pool);
+    let Some(home) = load_cluster_info(context, name, &owners, conditions).await? else {
         return Ok(());
     };
     state[CLUSTER_GENERATION] = json!(home.cluster.metadata.generation);
     if !check_spec(resource::encode::edge_pool(&pool.spec).err(), conditions) {
-        return renew_only(context, name, &owners, &home.cluster).await;
+        return renew_certificate_only(context, name, &owners, &home.cluster).await;
     }
-    let running = clients.running.as_ref();
-    let provided = match certificates::provide(context, pool, &home.cluster, name, running).await {
-        Ok(provided) => provided,
-        Err(error) => {
-            renew_only(context, name, &owners, &home.cluster).await?;
-            return Err(error);
-        }
-    };
-    let pool = &provided.pool;
+    let running = clients.deployment.as_ref();
+    let resolved =
+        match certificates::resolve_certificates(context, pool, &home.cluster, name, running).await
+        {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                renew_certificate_only(context, name, &owners, &home.cluster).await?;
+                return Err(error);
+            }
+        };
+    let pool = &resolved.pool;
     let image = &home.image;
-    let mut deployment = edge::build(pool, &home.cluster, name, &image.image, &home.queue);
-    clients.source.write(
+    let mut deployment =
+        edge::build_deployment(pool, &home.cluster, name, &image.image, &home.queue_address);
+    clients.source.apply_to_deployment(
         &pool.spec,
         clients.missing,
-        clients.running.as_ref(),
+        clients.deployment.as_ref(),
         image.wait_reason.is_some(),
         &mut deployment,
     );
@@ -203,8 +211,8 @@ async fn apply_edge_pool(
     let pod = &mut deployment["spec"]["template"]["spec"];
     require_architectures(pod, &context.node_architectures);
     let closed = home.window_closed.is_some();
-    rollout::gate(&mut deployment, clients.running.as_ref(), closed);
-    let file = |spec| build::document("EdgePool", namespace, own, &json!(spec));
+    rollout::limit_restarts(&mut deployment, clients.deployment.as_ref(), closed);
+    let file = |spec| build::resource_json("EdgePool", namespace, own, &json!(spec));
     let objects = PoolObjects {
         controller: Controller::EdgePool,
         owners,
@@ -216,32 +224,32 @@ async fn apply_edge_pool(
             .map(|listener| listener.container_port())
             .collect(),
         deployment,
-        files: files::edge(&pool.spec, clients.auth).map(file).into(),
+        files: files::edge_specs(&pool.spec, clients.auth).map(file).into(),
     };
     let deployment = objects.apply(context, name, &home.cluster.spec).await?;
     report_replicas(&deployment, pool.spec.replicas, state, conditions);
     report_held_back(&home, &deployment, state, conditions);
     let services: Api<Service> = Api::namespaced(context.client.clone(), namespace);
-    let careful = clients.source.trusts_connection_address()
+    let can_expose = clients.source.trusts_connection_address()
         || all_pods_distrust_connections(context, name).await?;
     let existing = clients.service;
-    let opening = if careful {
+    let exposure = if can_expose {
         edge::Exposure::Now
     } else {
         edge::Exposure::later(existing.as_ref())
     };
     let wanted = pool.spec.service.type_;
-    if opening.type_of(wanted) != wanted {
+    if exposure.effective_type(wanted) != wanted {
         let text = format!(
             "the Service becomes {wanted:?} when no node is left that would take a balancer's address for a client's"
         );
         conditions.set("Ready", false, Reason::NotItsTurn, text);
     }
-    let mut service = edge::service(pool, name, opening);
+    let mut service = edge::service(pool, name, exposure);
     service["spec"]["ipFamilyPolicy"] = edge::ip_family_policy(pool, existing.as_ref());
     // New annotations would reconfigure a running balancer while nodes still trust its address.
     let waits = matches!(clients.source, client_address::AddressSource::Balancer(_))
-        && opening == edge::Exposure::Later(wanted);
+        && exposure == edge::Exposure::Later(wanted);
     let service = match existing.filter(|_| waits) {
         Some(unchanged) => {
             let text = "the Service is updated when no node trusts the balancer's address any more";
@@ -251,9 +259,9 @@ async fn apply_edge_pool(
         None => ssa::apply(&services, Controller::EdgePool, &service).await?,
     };
     state["addresses"] = json!(edge::addresses(&service));
-    let listeners = certificates::check_secrets(context, &provided, namespace, conditions).await?;
+    let listeners = certificates::check_secrets(context, &resolved, namespace, conditions).await?;
     state["listeners"] = json!(listeners);
-    explain_pods(context, name, &deployment, conditions).await
+    report_pod_startup_problems(context, name, &deployment, conditions).await
 }
 
 async fn pods(context: &Context, name: &PoolName) -> Result<Vec<Pod>, Error> {
@@ -263,16 +271,16 @@ async fn pods(context: &Context, name: &PoolName) -> Result<Vec<Pod>, Error> {
 }
 
 /// If the pool is not ready, adds the reasons why its pods cannot start to its conditions.
-async fn explain_pods(
+async fn report_pod_startup_problems(
     context: &Context,
     name: &PoolName,
     deployment: &Deployment,
     conditions: &mut Conditions<'_>,
 ) -> Result<(), Error> {
-    if conditions.is_not("Ready") {
+    if conditions.is_false("Ready") {
         let pods = pods(context, name).await?;
         startup::report(
-            rollout::obstacles(deployment, &pods, conditions.now()),
+            rollout::startup_obstacles(deployment, &pods, conditions.now()),
             conditions,
         );
     }
@@ -302,7 +310,7 @@ fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) 
 
 /// Looks up the pool's cluster and queue. Returns `None` if either is missing or the cluster is
 /// paused. Running pods are then left as they are.
-async fn home(
+async fn load_cluster_info(
     context: &Context,
     name: &PoolName,
     owners: &Value,
@@ -318,7 +326,7 @@ async fn home(
         conditions.set("Ready", false, Reason::ClusterNotFound, text);
         return Ok(None);
     };
-    let queues = leftover::queues(context, &name.namespace, &name.cluster).await?;
+    let queues = leftover::list_queue_pools(context, &name.namespace, &name.cluster).await?;
     let (queue, others) = leftover::assign_queues(name.component, queues);
     let Some(queue) = queue else {
         let text = format!(
@@ -330,7 +338,7 @@ async fn home(
         return Ok(None);
     };
     if cluster.spec.paused {
-        renew_only(context, name, owners, &cluster).await?;
+        renew_certificate_only(context, name, owners, &cluster).await?;
         conditions.set(
             "Accepted",
             false,
@@ -343,16 +351,16 @@ async fn home(
     let image = image_of(&cluster, &context.node_image);
     Ok(Some(ClusterInfo {
         image: upgrade_order::choose_image(context, name, &queue, &image).await?,
-        queue: names::queue_service(&queue.name_any(), &name.namespace),
-        window_closed: Schedule::evaluate(&cluster, Timestamp::now()).closed,
-        others,
+        queue_address: names::queue_service(&queue.name_any(), &name.namespace),
+        window_closed: MaintenanceSchedule::evaluate(&cluster, Timestamp::now()).closed_reason,
+        other_queues: others,
         cluster,
     }))
 }
 
 /// Renews the certificate of a pool whose spec is not applied. Otherwise its running nodes would
 /// block a CA rotation, and lose access to the queue when the certificate expires.
-async fn renew_only(
+async fn renew_certificate_only(
     context: &Context,
     name: &PoolName,
     owners: &Value,
@@ -385,8 +393,9 @@ impl PoolObjects {
     ) -> Result<Deployment, Error> {
         let client = &context.client;
         let ca = pki::find_ca(client, &name.namespace, &name.cluster).await?;
-        let ca = ca
-            .ok_or_else(|| Error::NotYet(format!("the CA of {} is not there yet", name.cluster)))?;
+        let ca = ca.ok_or_else(|| {
+            Error::DependencyPending(format!("the CA of {} is not there yet", name.cluster))
+        })?;
         renew_leaf(context, name, &self.owners, &ca, cluster).await?;
         let (owners, wanted) = (&self.owners, cluster.network_policy);
         network::apply(
@@ -399,12 +408,12 @@ impl PoolObjects {
         )
         .await?;
         let files: Api<ConfigMap> = Api::namespaced(client.clone(), &name.namespace);
-        let file = build::pool_file(name, &self.owners, &self.files);
+        let file = build::pool_config_map(name, &self.owners, &self.files);
         ssa::apply(&files, self.controller, &file).await?;
         let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &name.namespace);
         match build::disruption_budget(name, &self.owners, self.replicas) {
             Some(budget) => drop(ssa::apply(&budgets, self.controller, &budget).await?),
-            None => delete_own(&budgets, &name.object()).await?,
+            None => delete_own(&budgets, &name.object_name()).await?,
         }
         let deployments: Api<Deployment> = Api::namespaced(client.clone(), &name.namespace);
         Ok(ssa::apply(&deployments, self.controller, &self.deployment).await?)

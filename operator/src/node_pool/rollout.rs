@@ -11,22 +11,22 @@ use serde_json::{Value, json};
 
 use crate::conditions::{Conditions, Reason};
 use crate::names::{self, EVICTABLE_VOLUMES, IMAGE, PREVIOUS_IMAGE, ROLLED_OUT};
-use crate::pool::startup::Obstacle;
+use crate::pool::startup::StartupProblem;
 
 /// Adjusts the `wanted` Deployment so that it restarts no pods that need not or may not restart.
-pub fn gate(wanted: &mut Value, running: Option<&Deployment>, window_closed: bool) {
+pub fn limit_restarts(wanted: &mut Value, running: Option<&Deployment>, window_closed: bool) {
     let running = json!(running);
     let rollback = image(wanted).is_some_and(|new| is_urgent_rollback(&running, new));
     record_previous_image(wanted, &running);
     let template = &mut wanted["spec"]["template"];
-    keep_until_next_image(template, &running["spec"]["template"]);
+    defer_changes_until_next_image(template, &running["spec"]["template"]);
     let urgent = urgent_digest(template);
     let mut digests = format!("{urgent} {}", names::digest(&template.to_string()));
     let previous = running["metadata"]["annotations"][ROLLED_OUT].as_str();
     let can_wait = previous.filter(|old| old.starts_with(&urgent) && *old != digests);
     let status = &running["status"];
     // A change to a pool that is down or mid-rollout is probably a fix.
-    let at_rest = is_at_rest(&running);
+    let at_rest = is_not_rolling_out(&running);
     let serves = status["readyReplicas"].as_i64() > Some(0);
     if let Some(previous) = can_wait.filter(|_| window_closed && at_rest && serves && !rollback) {
         digests = previous.to_owned();
@@ -41,10 +41,10 @@ pub fn gate(wanted: &mut Value, running: Option<&Deployment>, window_closed: boo
 pub fn is_urgent_rollback(running: &Value, wanted: &str) -> bool {
     let count = |field: &str| running["status"][field].as_i64();
     running["metadata"]["annotations"][PREVIOUS_IMAGE] == wanted
-        && (!is_at_rest(running) || count("readyReplicas") < count("replicas"))
+        && (!is_not_rolling_out(running) || count("readyReplicas") < count("replicas"))
 }
 
-fn is_at_rest(running: &Value) -> bool {
+fn is_not_rolling_out(running: &Value) -> bool {
     let status = &running["status"];
     running["spec"]["paused"] == true || status["updatedReplicas"] == status["replicas"]
 }
@@ -81,7 +81,7 @@ fn ipv4_only(text: &str) -> String {
 
 /// Postpones dual-stack listening and the autoscaler annotation until the next image change, so
 /// that pods created by an older operator are not restarted.
-fn keep_until_next_image(template: &mut Value, running: &Value) {
+fn defer_changes_until_next_image(template: &mut Value, running: &Value) {
     let old = &running["metadata"]["annotations"];
     let new = &mut template["metadata"]["annotations"];
     if old[IMAGE] != new[IMAGE] {
@@ -142,17 +142,22 @@ pub fn report_replicas(
 ///
 /// Broken pods of an old ReplicaSet stay until their replacements are ready, and must not stall the
 /// rollout that repairs them.
-pub fn obstacles(deployment: &Deployment, pods: &[Pod], now: Timestamp) -> Vec<Obstacle> {
+pub fn startup_obstacles(
+    deployment: &Deployment,
+    pods: &[Pod],
+    now: Timestamp,
+) -> Vec<StartupProblem> {
     let status = deployment.status.clone().unwrap_or_default();
     let seen = status.observed_generation >= deployment.metadata.generation;
-    // Only this message names the current ReplicaSet, as in `ReplicaSet "a-1" is progressing.`
+    // Only the message of the `Progressing` condition names the current ReplicaSet, as in
+    // `ReplicaSet "a-1" is progressing.`
     let mut conditions = status.conditions.iter().flatten();
     let progress = conditions.find(|one| one.type_ == "Progressing");
     let current = progress.and_then(|one| one.message.as_deref()?.split('"').nth(1));
     let obstacle = |pod: &Pod| {
         let owners = pod.owner_references();
         let old = current.is_some_and(|name| owners.iter().all(|owner| owner.name != name));
-        Some(Obstacle::diagnose(pod, None, now)?.outdated_if(old || !seen))
+        Some(StartupProblem::diagnose(pod, None, now)?.outdated_if(old || !seen))
     };
     pods.iter().filter_map(obstacle).collect()
 }

@@ -1,4 +1,4 @@
-//! Which changes restart pods, and what a pool reports meanwhile.
+//! Tests which changes restart pods, and the status that a pool reports during a rollout.
 
 use jiff::Timestamp;
 use resource::DeliveryPool;
@@ -9,10 +9,21 @@ use crate::node_pool::tests::{cluster, edge_pool};
 use crate::node_pool::{delivery, edge};
 
 /// Returns an edge pool's Deployment as stored after applying it, with healthy pods.
-fn applied(spec: Value, image: &str, running: Option<&Deployment>, closed: bool) -> Deployment {
+fn applied_deployment(
+    spec: Value,
+    image: &str,
+    running: Option<&Deployment>,
+    closed: bool,
+) -> Deployment {
     let pool = edge_pool(spec);
-    let mut wanted = edge::build(&pool, &cluster(), &edge::name(&pool, "mail"), image, "q:1");
-    gate(&mut wanted, running, closed);
+    let mut wanted = edge::build_deployment(
+        &pool,
+        &cluster(),
+        &edge::pool_name(&pool, "mail"),
+        image,
+        "q:1",
+    );
+    limit_restarts(&mut wanted, running, closed);
     wanted["status"] = json!({"replicas": 2, "updatedReplicas": 2, "readyReplicas": 2});
     serde_json::from_value(wanted).unwrap()
 }
@@ -23,16 +34,16 @@ fn paused(deployment: &Deployment) -> bool {
 
 #[test]
 fn a_failing_pool_returns_to_its_previous_image_at_once() {
-    let first = applied(json!({}), "a", None, false);
-    let second = applied(json!({}), "b", Some(&first), false);
-    let mut bad = applied(json!({}), "b", Some(&second), true);
+    let first = applied_deployment(json!({}), "a", None, false);
+    let second = applied_deployment(json!({}), "b", Some(&first), false);
+    let mut bad = applied_deployment(json!({}), "b", Some(&second), true);
     assert!(!is_urgent_rollback(&json!(bad), "a"), "it is healthy");
     for (replicas, ready) in [(3, 2), (2, 0), (2, 1)] {
         let status = json!({"replicas": replicas, "updatedReplicas": 2, "readyReplicas": ready});
         bad.status = serde_json::from_value(status).unwrap();
         assert!(is_urgent_rollback(&json!(bad), "a"));
         assert!(!is_urgent_rollback(&json!(bad), "c"));
-        let mut back = applied(json!({}), "a", Some(&bad), true);
+        let mut back = applied_deployment(json!({}), "a", Some(&bad), true);
         assert!(!paused(&back));
         back.status = bad.status.take();
         assert!(!is_urgent_rollback(&json!(back), "b"));
@@ -41,9 +52,9 @@ fn a_failing_pool_returns_to_its_previous_image_at_once() {
 
 #[test]
 fn only_non_urgent_changes_wait_for_the_window() {
-    let first = applied(json!({}), "a", None, true);
+    let first = applied_deployment(json!({}), "a", None, true);
     assert!(!paused(&first));
-    let mut waiting = applied(json!({}), "b", Some(&first), true);
+    let mut waiting = applied_deployment(json!({}), "b", Some(&first), true);
     assert!(paused(&waiting));
     waiting.status.as_mut().unwrap().updated_replicas = None;
     for (case, spec, image, closed, expected) in [
@@ -52,44 +63,55 @@ fn only_non_urgent_changes_wait_for_the_window() {
         ("taken back", json!({}), "a", true, false),
         ("urgent", json!({"hostname": "mx.test"}), "b", true, false),
     ] {
-        let next = applied(spec, image, Some(&waiting), closed);
+        let next = applied_deployment(spec, image, Some(&waiting), closed);
         assert_eq!(paused(&next), expected, "{case}");
     }
-    let begun = applied(json!({}), "b", Some(&waiting), false);
-    assert!(!paused(&applied(json!({}), "b", Some(&begun), true)));
+    let begun = applied_deployment(json!({}), "b", Some(&waiting), false);
+    assert!(!paused(&applied_deployment(
+        json!({}),
+        "b",
+        Some(&begun),
+        true
+    )));
 }
 
 #[test]
-fn a_repair_does_not_wait() {
+fn change_to_unhealthy_pool_ignores_maintenance_window() {
     let down = json!({"replicas": 2, "updatedReplicas": 2});
     let stuck = json!({"replicas": 3, "updatedReplicas": 1, "readyReplicas": 2});
     for status in [down, stuck] {
-        let mut running = applied(json!({}), "a", None, true);
+        let mut running = applied_deployment(json!({}), "a", None, true);
         running.status = serde_json::from_value(status).unwrap();
-        assert!(!paused(&applied(json!({}), "b", Some(&running), true)));
+        assert!(!paused(&applied_deployment(
+            json!({}),
+            "b",
+            Some(&running),
+            true
+        )));
     }
 }
 
 #[test]
 fn pods_of_an_older_operator_change_with_their_next_image() {
     let pool = DeliveryPool::new("out", Default::default());
-    let name = delivery::name(&pool, "mail");
+    let name = delivery::pool_name(&pool, "mail");
     let template = |image: &str| {
-        delivery::build(&pool, &cluster(), &name, image, "q:1", &[])["spec"]["template"].clone()
+        delivery::build_deployment(&pool, &cluster(), &name, image, "q:1", &[])["spec"]["template"]
+            .clone()
     };
     let mut old: Value = serde_json::from_str(&ipv4_only(&template("a").to_string())).unwrap();
     let annotations = old["metadata"]["annotations"].as_object_mut().unwrap();
     assert_eq!(annotations.remove(EVICTABLE_VOLUMES).unwrap(), "journal");
     for (image, expected) in [("a", old.clone()), ("b", template("b"))] {
         let mut wanted = template(image);
-        keep_until_next_image(&mut wanted, &old);
+        defer_changes_until_next_image(&mut wanted, &old);
         assert_eq!(wanted, expected);
         assert_eq!(urgent_digest(&wanted), urgent_digest(&old));
     }
 }
 
 #[test]
-fn a_rollout_is_told_apart_from_a_failure() {
+fn rollout_is_distinguished_from_failure() {
     for (seen, ready, updated, progress, reason, degraded) in [
         (2, 2, 2, "NewReplicaSetAvailable", "AsDeclared", false),
         (1, 2, 2, "ProgressDeadlineExceeded", "Working", false),
@@ -104,7 +126,7 @@ fn a_rollout_is_told_apart_from_a_failure() {
         let deployment: Deployment = serde_json::from_value(deployment).unwrap();
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
-        assert_eq!(conditions.is("Degraded"), degraded, "{reason}");
+        assert_eq!(conditions.is_true("Degraded"), degraded, "{reason}");
         let conditions = conditions.finish(&[]);
         assert_eq!(find(&conditions, "Ready").unwrap().reason, reason);
     }
@@ -112,9 +134,9 @@ fn a_rollout_is_told_apart_from_a_failure() {
 
 #[test]
 fn only_pods_of_the_current_replica_set_stall_a_pool() {
-    use crate::pool::startup::tests::{NO_CPU, pending};
+    use crate::pool::startup::tests::{INSUFFICIENT_CPU_MESSAGE, pending_pod};
 
-    let mut pod = pending(NO_CPU);
+    let mut pod = pending_pod(INSUFFICIENT_CPU_MESSAGE);
     pod["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "a-1", "uid": "1"}]);
     let pods: [Pod; 1] = [serde_json::from_value(pod).unwrap()];
@@ -132,9 +154,9 @@ fn only_pods_of_the_current_replica_set_stall_a_pool() {
         let now = Timestamp::from_second(300).unwrap();
         let mut conditions = Conditions::new(&[], Some(1), now);
         report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
-        crate::pool::startup::report(obstacles(&deployment, &pods, now), &mut conditions);
+        crate::pool::startup::report(startup_obstacles(&deployment, &pods, now), &mut conditions);
         conditions.summarize();
-        assert_eq!(conditions.is("Stalled"), stalled, "{message}");
+        assert_eq!(conditions.is_true("Stalled"), stalled, "{message}");
         let conditions = conditions.finish(&[]);
         assert!(
             find(&conditions, "Ready")

@@ -29,7 +29,7 @@ fn argument(deployment: &Value, flag: &str) -> Option<String> {
 }
 
 #[test]
-fn a_listener_without_tls_gets_none_from_the_certificate_of_another() {
+fn starttls_mode_is_independent_of_other_listeners_certificates() {
     let pool = |mode: &str| {
         let plain = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "tls": {"mode": mode}});
         let implicit = json!({"name": "smtps", "protocol": "Submissions", "port": 465, "tls": {"secretNames": ["a"]}});
@@ -41,8 +41,8 @@ fn a_listener_without_tls_gets_none_from_the_certificate_of_another() {
         ("Optional", None),
     ] {
         let pool = pool(mode);
-        let name = edge::name(&pool, "mail");
-        let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_name(&pool, "mail");
+        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
         let args = deployment["spec"]["template"]["spec"]["containers"][0]["args"].to_string();
         for flag in ["--no-starttls", "--require-starttls"] {
             assert_eq!(args.contains(flag), wanted == Some(flag), "{mode}: {args}");
@@ -59,17 +59,17 @@ fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
             {"name": "smtps", "protocol": "Submissions", "port": 465, "tls": {"secretNames": ["b"]}},
         ],
     }));
-    let name = edge::name(&pool, "mail");
-    let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+    let name = edge::pool_name(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
     assert_eq!(deployment["metadata"]["name"], "front-edge");
     assert_eq!(deployment["spec"]["replicas"], 3);
     assert_eq!(
         argument(&deployment, "--listen"),
-        Some(build::any_address(2525))
+        Some(build::wildcard_address(2525))
     );
     assert_eq!(
         argument(&deployment, "--listen-tls"),
-        Some(build::any_address(2965))
+        Some(build::wildcard_address(2965))
     );
     assert_eq!(argument(&deployment, "--tls-default").as_deref(), Some("a"));
     let pod = &deployment["spec"]["template"];
@@ -90,8 +90,8 @@ fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
 #[test]
 fn only_delivery_pods_get_the_sealing_key() {
     let pool = edge_pool(json!({"listeners": [{"name": "smtp", "protocol": "SMTP", "port": 25}]}));
-    let name = edge::name(&pool, "mail");
-    let edges = edge::build(&pool, &cluster(), &name, "image:1", "q:7100").to_string();
+    let name = edge::pool_name(&pool, "mail");
+    let edges = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100").to_string();
     assert!(!edges.contains(&names::seal_secret("postroad")));
 
     let mut pool = DeliveryPool::new(
@@ -99,14 +99,15 @@ fn only_delivery_pods_get_the_sealing_key() {
         serde_json::from_value(json!({})).expect("all defaults"),
     );
     pool.metadata.uid = Some("u".into());
-    let name = delivery::name(&pool, "mail");
+    let name = delivery::pool_name(&pool, "mail");
     let named = edge_pool(json!({"hostname": "mx.example.org"}));
     let edges = [edge_pool(json!({})), named];
-    let deployment = delivery::build(&pool, &cluster(), &name, "image:1", "q:7100", &edges);
+    let deployment =
+        delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &edges);
     // Delivery nodes learn the edges' names only from this flag.
     let own = argument(&deployment, "--own-names");
     assert_eq!(own.as_deref(), Some("front-edge.mail.svc,mx.example.org"));
-    let alone = delivery::build(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
+    let alone = delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
     assert_eq!(argument(&alone, "--own-names"), None);
     assert!(
         deployment
@@ -122,11 +123,12 @@ fn older_versions_can_read_the_delivery_pool_file() {
     let made = |egress: Value| {
         let spec = serde_json::from_value(json!({"egress": egress})).expect("a good spec");
         let pool = DeliveryPool::new("out", spec);
-        let name = delivery::name(&pool, "mail");
-        let deployment = delivery::build(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
+        let name = delivery::pool_name(&pool, "mail");
+        let deployment =
+            delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
         let env = deployment["spec"]["template"]["spec"]["containers"][0]["env"].to_string();
         (
-            json!(delivery::for_nodes(&pool.spec))["egress"].clone(),
+            json!(delivery::spec_for_nodes(&pool.spec))["egress"].clone(),
             env,
         )
     };
@@ -151,7 +153,7 @@ fn older_versions_can_read_the_delivery_pool_file() {
 #[test]
 fn a_single_node_has_no_disruption_budget() {
     let pool = edge_pool(json!({}));
-    let name = edge::name(&pool, "mail");
+    let name = edge::pool_name(&pool, "mail");
     assert!(build::disruption_budget(&name, &json!([]), 1).is_none());
     assert!(build::disruption_budget(&name, &json!([]), 2).is_some());
 }
@@ -160,8 +162,8 @@ fn a_single_node_has_no_disruption_budget() {
 fn default_resource_requests_can_be_overridden() {
     let resources = |spec: Value| {
         let pool = edge_pool(spec);
-        let name = edge::name(&pool, "mail");
-        let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_name(&pool, "mail");
+        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
         deployment["spec"]["template"]["spec"]["containers"][0]["resources"].clone()
     };
     let usual = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
@@ -175,8 +177,8 @@ fn default_resource_requests_can_be_overridden() {
 fn user_labels_do_not_override_selector_labels() {
     let pool =
         edge_pool(json!({"template": {"podLabels": {(names::POOL): "other", "team": "mail"}}}));
-    let name = edge::name(&pool, "mail");
-    let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+    let name = edge::pool_name(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
     let labels = &deployment["spec"]["template"]["metadata"]["labels"];
     assert_eq!(
         (&labels[names::POOL], &labels["team"]),
@@ -184,20 +186,21 @@ fn user_labels_do_not_override_selector_labels() {
     );
 }
 
-/// Pools that upgrade later read this annotation.
+/// Users must not override the image annotation, because the pools that upgrade later read it to
+/// decide when to start.
 #[test]
 fn image_annotation_cannot_be_overridden() {
     let template = json!({"podAnnotations": {(names::IMAGE): "other", "team": "mail"}});
     let pool = edge_pool(json!({"template": template}));
-    let name = edge::name(&pool, "mail");
-    let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+    let name = edge::pool_name(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
     let annotations = &deployment["spec"]["template"]["metadata"]["annotations"];
     let wanted = json!({(names::IMAGE): "image:1", "team": "mail"});
     assert_eq!(*annotations, wanted);
 }
 
 #[test]
-fn a_pool_says_why_no_pod_can_be_made_for_its_deployment() {
+fn status_reports_why_deployment_cannot_create_pods() {
     let full = "pods \"front-edge-1\" is forbidden: exceeded quota: mail";
     let deployment: Deployment = serde_json::from_value(json!({
         "metadata": {"generation": 1},
@@ -216,7 +219,7 @@ fn a_pool_says_why_no_pod_can_be_made_for_its_deployment() {
 }
 
 #[test]
-fn a_leaving_edge_accepts_until_its_balancer_has_noticed() {
+fn terminating_edge_accepts_until_load_balancer_removes_it() {
     for (type_, declared, sleep, grace) in [
         ("ClusterIP", None, Some(5), 75),
         ("NodePort", None, Some(30), 100),
@@ -226,13 +229,13 @@ fn a_leaving_edge_accepts_until_its_balancer_has_noticed() {
     ] {
         let pool =
             edge_pool(json!({"service": {"type": type_}, "drain": {"acceptSeconds": declared}}));
-        let name = edge::name(&pool, "mail");
-        let deployment = edge::build(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_name(&pool, "mail");
+        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
         let pod = &deployment["spec"]["template"]["spec"];
         let hook = &pod["containers"][0]["lifecycle"]["preStop"];
         assert_eq!(hook["sleep"]["seconds"].as_u64(), sleep, "{type_}");
         assert_eq!(pod["terminationGracePeriodSeconds"], grace);
-        let file = json!(super::client_address::for_nodes(&pool.spec));
+        let file = json!(super::client_address::spec_for_nodes(&pool.spec));
         assert!(file.get("drain").is_none(), "older nodes refuse it");
     }
 }
@@ -252,6 +255,6 @@ fn a_new_service_is_dual_stack_and_an_existing_one_changes_on_request() {
         edge::ip_family_policy(&pool, Some(&existing)),
         "RequireDualStack"
     );
-    let file = super::client_address::for_nodes(&pool.spec);
+    let file = super::client_address::spec_for_nodes(&pool.spec);
     assert_eq!(file.service.ip_family_policy, None, "older nodes refuse it");
 }

@@ -27,7 +27,7 @@ pub struct ImageChoice {
 }
 
 /// Returns the components that are upgraded before `component`.
-fn ahead_of(component: Component) -> &'static [Component] {
+fn upgraded_before(component: Component) -> &'static [Component] {
     match component {
         Component::Queue => &[],
         Component::Delivery => &[Component::Queue],
@@ -53,7 +53,7 @@ pub async fn choose_image(
     }
     let mut declared = queue.spec.replicas;
     let mut pools = BTreeSet::new();
-    if ahead_of(name.component).contains(&Component::Delivery) {
+    if upgraded_before(name.component).contains(&Component::Delivery) {
         let deliveries = list_in_cluster(context, &name.namespace, |pool: &DeliveryPool| {
             pool.spec.cluster_ref.name == name.cluster
         });
@@ -64,7 +64,7 @@ pub async fn choose_image(
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
     let mut ahead = Vec::new();
-    for component in ahead_of(name.component).iter().copied() {
+    for component in upgraded_before(name.component).iter().copied() {
         let others = PoolName {
             component,
             ..name.clone()
@@ -146,7 +146,7 @@ mod tests {
         serde_json::from_value(pod).expect("a pod")
     }
 
-    fn waits(running: Option<&str>, ahead: &[Pod]) -> bool {
+    fn is_held_back(running: Option<&str>, ahead: &[Pod]) -> bool {
         let turn = decide("new", running, 2, ahead);
         assert_eq!(
             turn.image,
@@ -160,11 +160,11 @@ mod tests {
     }
 
     #[test]
-    fn edges_come_last_and_the_queue_waits_for_nobody() {
-        assert!(ahead_of(Component::Queue).is_empty());
-        assert_eq!(ahead_of(Component::Delivery), [Component::Queue]);
+    fn upgrade_order_is_queue_then_delivery_then_edge() {
+        assert!(upgraded_before(Component::Queue).is_empty());
+        assert_eq!(upgraded_before(Component::Delivery), [Component::Queue]);
         assert_eq!(
-            ahead_of(Component::Edge),
+            upgraded_before(Component::Edge),
             [Component::Queue, Component::Delivery]
         );
     }
@@ -173,12 +173,15 @@ mod tests {
     fn a_new_image_waits_until_all_ahead_are_ready_with_it() {
         let none = json!({});
         let new = || pod("new", true, none.clone());
-        assert!(waits(Some("old"), &[new(), pod("old", true, none.clone())]));
-        assert!(waits(
+        assert!(is_held_back(
+            Some("old"),
+            &[new(), pod("old", true, none.clone())]
+        ));
+        assert!(is_held_back(
             Some("old"),
             &[new(), pod("new", false, none.clone())]
         ));
-        assert!(!waits(Some("old"), &[new(), new()]));
+        assert!(!is_held_back(Some("old"), &[new(), new()]));
         let text = decide(
             "new",
             Some("old"),
@@ -195,8 +198,8 @@ mod tests {
     fn upgrade_waits_for_a_pod_being_recreated() {
         let new = || pod("new", true, json!({}));
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
-        assert!(waits(Some("old"), &[new()]));
-        assert!(waits(Some("old"), &[new(), pod("old", true, goes)]));
+        assert!(is_held_back(Some("old"), &[new()]));
+        assert!(is_held_back(Some("old"), &[new(), pod("old", true, goes)]));
     }
 
     #[test]
@@ -205,19 +208,19 @@ mod tests {
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let failed = json!({"status": {"phase": "Failed"}});
         let over = [pod("old", true, goes), pod("old", false, failed)];
-        assert!(!waits(Some("old"), &[[new(), new()], over].concat()));
-        assert!(!waits(Some("old"), &[new(), new(), new()]));
-        // A surplus pod that is not terminating yet.
-        assert!(waits(
+        assert!(!is_held_back(Some("old"), &[[new(), new()], over].concat()));
+        assert!(!is_held_back(Some("old"), &[new(), new(), new()]));
+        // A surplus pod with the old image blocks the upgrade until it starts terminating.
+        assert!(is_held_back(
             Some("old"),
             &[new(), new(), pod("old", true, json!({}))]
         ));
     }
 
     #[test]
-    fn a_first_image_and_one_that_runs_already_wait_for_nobody() {
+    fn first_or_already_running_image_is_not_held_back() {
         let old = [pod("old", true, json!({}))];
-        assert!(!waits(None, &old));
-        assert!(!waits(Some("new"), &old));
+        assert!(!is_held_back(None, &old));
+        assert!(!is_held_back(Some("new"), &old));
     }
 }

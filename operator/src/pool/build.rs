@@ -8,7 +8,7 @@ use resource::{RelayCluster, Template};
 use serde_json::{Map, Value, json};
 
 use crate::names::{
-    self, ADMIN_PORT, NEWER_POOL_FILES, PKI_DIR, POOL_DIR, POOL_FILE, PoolName, USER,
+    self, ADMIN_PORT, NEWER_POOL_FILES, PKI_DIR, POOL_DIR, POOL_FILE, PoolName, RUN_AS_USER,
 };
 use crate::ssa;
 use crate::template;
@@ -16,11 +16,11 @@ use crate::template;
 /// The flag that gives a node its queue's address.
 pub const QUEUE_FLAG: &str = "--queue";
 /// Extra grace time after the drain, for the process to exit.
-const SPARE_SECONDS: u32 = 10;
+const EXIT_GRACE_SECONDS: u32 = 10;
 
 /// The inputs for building a pool's Deployment.
 pub struct DeploymentParams<'a> {
-    /// Names and labels.
+    /// The pool's identity, from which object names and labels are derived.
     pub name: &'a PoolName,
     /// Owner references.
     pub owners: Value,
@@ -34,7 +34,7 @@ pub struct DeploymentParams<'a> {
     pub ports: Vec<(String, u16)>,
     /// Volumes in addition to the certificates and the pool's resource.
     pub volumes: Vec<Value>,
-    /// The mounts of those volumes.
+    /// The volume mounts for the extra `volumes`.
     pub mounts: Vec<Value>,
     /// How long a terminating node may drain.
     pub drain_seconds: u32,
@@ -49,7 +49,7 @@ pub struct DeploymentParams<'a> {
 /// Returns the wildcard listen address for a port, covering IPv4 and IPv6. Nodes fall back to IPv4
 /// on a kernel without IPv6, but those of the first release would fail to start. So the operator's
 /// own kernel decides for the cluster.
-pub fn any_address(port: u16) -> String {
+pub fn wildcard_address(port: u16) -> String {
     static HAS_IPV6: LazyLock<bool> =
         LazyLock::new(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok());
     let host = if *HAS_IPV6 { "[::]" } else { "0.0.0.0" };
@@ -57,25 +57,25 @@ pub fn any_address(port: u16) -> String {
 }
 
 /// Builds a pool's Deployment.
-pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
-    let name = nodes.name.object();
-    let linger = nodes.accept_seconds;
+pub fn deployment(params: DeploymentParams<'_>) -> Value {
+    let name = params.name.object_name();
+    let linger = params.accept_seconds;
     let mut ports: Vec<Value> =
         vec![json!({"name": "admin", "containerPort": ADMIN_PORT, "protocol": "TCP"})];
-    for (port, number) in &nodes.ports {
+    for (port, number) in &params.ports {
         ports.push(json!({"name": port, "containerPort": number, "protocol": "TCP"}));
     }
     let mut volumes = vec![
-        pki_volume(&nodes.name.cluster, &names::leaf_secret(&name)),
+        pki_volume(&params.name.cluster, &names::leaf_secret(&name)),
         json!({"name": "pool", "configMap": {"name": name}}),
     ];
-    volumes.extend(nodes.volumes);
+    volumes.extend(params.volumes);
     let mut mounts = vec![
         json!({"name": "pki", "mountPath": PKI_DIR, "readOnly": true}),
         json!({"name": "pool", "mountPath": POOL_DIR, "readOnly": true}),
     ];
-    mounts.extend(nodes.mounts);
-    let mut container = container(nodes.image, &nodes.args, &nodes.template);
+    mounts.extend(params.mounts);
+    let mut container = container(params.image, &params.args, &params.template);
     container["ports"] = json!(ports);
     container["volumeMounts"] = json!(mounts);
     container["env"] = json!([{"name": "POSTROAD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]);
@@ -83,20 +83,20 @@ pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
         container["lifecycle"] = json!({"preStop": {"sleep": {"seconds": linger}}});
     }
     let mut pod = pod(
-        nodes.cluster,
-        nodes.name,
-        &nodes.template,
+        params.cluster,
+        params.name,
+        &params.template,
         container,
         volumes,
     );
     pod["spec"]["terminationGracePeriodSeconds"] =
-        json!(linger + nodes.drain_seconds + SPARE_SECONDS);
+        json!(linger + params.drain_seconds + EXIT_GRACE_SECONDS);
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment",
-        "metadata": {"name": name, "labels": nodes.name.labels(), "ownerReferences": nodes.owners},
+        "metadata": {"name": name, "labels": params.name.labels(), "ownerReferences": params.owners},
         "spec": {
-            "replicas": nodes.replicas,
-            "selector": {"matchLabels": nodes.name.selector()},
+            "replicas": params.replicas,
+            "selector": {"matchLabels": params.name.selector()},
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "25%", "maxSurge": "25%"}},
             "template": pod,
         },
@@ -104,7 +104,7 @@ pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
 }
 
 /// Returns the queue address in a pod's arguments.
-pub fn queue_of(pod: &PodSpec) -> Option<&str> {
+pub fn queue_address(pod: &PodSpec) -> Option<&str> {
     let args = pod
         .containers
         .iter()
@@ -113,13 +113,13 @@ pub fn queue_of(pod: &PodSpec) -> Option<&str> {
     args.nth(1).map(String::as_str)
 }
 
-/// Builds a budget that allows one eviction at a time. Returns `None` for a single node, where a
-/// budget could only block evictions.
+/// Builds a PodDisruptionBudget that allows one eviction at a time. Returns `None` for a single
+/// node, where a budget could only block evictions.
 pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Option<Value> {
     (replicas > 1).then(|| {
         json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-            "metadata": {"name": name.object(), "labels": name.labels(), "ownerReferences": owners},
+            "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
             "spec": {
                 "maxUnavailable": 1,
                 "selector": {"matchLabels": name.selector()},
@@ -130,7 +130,7 @@ pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Opti
 }
 
 /// Serializes a resource for the nodes' pool file. JSON is valid YAML.
-pub fn document(kind: &str, namespace: &str, name: &str, spec: &Value) -> String {
+pub fn resource_json(kind: &str, namespace: &str, name: &str, spec: &Value) -> String {
     let document = json!({
         "apiVersion": resource::API_VERSION, "kind": kind,
         "metadata": {"name": name, "namespace": namespace}, "spec": spec,
@@ -140,7 +140,7 @@ pub fn document(kind: &str, namespace: &str, name: &str, spec: &Value) -> String
 
 /// Builds the ConfigMap with the pool's resource, which nodes read as a file. `files` has one entry
 /// per node version, oldest first. An entry equal to its predecessor is omitted.
-pub fn pool_file(name: &PoolName, owners: &Value, files: &[String]) -> Value {
+pub fn pool_config_map(name: &PoolName, owners: &Value, files: &[String]) -> Value {
     let mut data = json!({POOL_FILE: files[0]});
     for (file, pair) in NEWER_POOL_FILES.into_iter().zip(files.windows(2)) {
         if pair[0] != pair[1] {
@@ -149,7 +149,7 @@ pub fn pool_file(name: &PoolName, owners: &Value, files: &[String]) -> Value {
     }
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": {"name": name.object(), "labels": name.labels(), "ownerReferences": owners},
+        "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
         "data": data,
     })
 }
@@ -191,7 +191,8 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
             "capabilities": {"drop": ["ALL"]},
         },
         "readinessProbe": probe("/readyz", 2, 2),
-        // A loop that has been stuck for 90 seconds will not recover by itself.
+        // Restart after six failed probes: a node that has been stuck for 90 seconds will not
+        // recover by itself.
         "livenessProbe": probe("/livez", 15, 6),
     })
 }
@@ -216,7 +217,7 @@ pub fn pod(
         "enableServiceLinks": false,
         "securityContext": {
             "runAsNonRoot": true,
-            "runAsUser": USER, "runAsGroup": USER, "fsGroup": USER,
+            "runAsUser": RUN_AS_USER, "runAsGroup": RUN_AS_USER, "fsGroup": RUN_AS_USER,
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },

@@ -1,5 +1,5 @@
-//! The parts that edge, delivery and queue pools share: their pods, their certificates, and
-//! refusals by the API server.
+//! Code shared by edge, delivery and queue pools: building pods, renewing certificates, and
+//! reporting objects that the API server rejects.
 
 use kube::api::{Api, ListParams};
 use resource::{RelayCluster, RelayClusterSpec};
@@ -15,7 +15,7 @@ use crate::ssa::Controller;
 
 pub mod build;
 pub mod maintenance;
-pub mod refusal;
+pub mod rejection;
 pub mod startup;
 pub mod status;
 #[cfg(test)]
@@ -36,9 +36,9 @@ pub async fn renew_leaf(
     };
     let leaf = LeafRequest {
         namespace: &name.namespace,
-        secret: names::leaf_secret(&name.object()),
+        secret: names::leaf_secret(&name.object_name()),
         labels: json!(name.labels()),
-        owners: owners.clone(),
+        desired_owners: owners.clone(),
         role,
         name: name.pool.clone(),
     };
@@ -47,8 +47,8 @@ pub async fn renew_leaf(
     Ok(())
 }
 
-/// Returns a cluster's node image: from the spec, else from the status, else the default. So
-/// upgrading only the operator replaces no pod.
+/// Returns a cluster's node image: from the spec, else from the status, else the default. Upgrading
+/// only the operator therefore replaces no pod.
 pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
     let running = cluster
         .status

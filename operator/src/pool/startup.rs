@@ -10,42 +10,48 @@ use kube::ResourceExt;
 
 use crate::conditions::{Conditions, Reason};
 
-/// Without a StorageClass nothing is provisioned. Existing volumes are bound within 15 seconds.
+/// Grace period before an unbound volume claim without a StorageClass stalls the pool. Nothing will
+/// be provisioned, and existing volumes are bound within 15 seconds.
 const NO_CLASS_GRACE: SignedDuration = SignedDuration::from_mins(1);
-/// Covers several retries of a provisioner, an image pull or a container's start.
+/// Grace period before a retried failure stalls the pool. It covers several retries of a
+/// provisioner, an image pull or a container start.
 const RETRY_GRACE: SignedDuration = SignedDuration::from_mins(2);
-/// Lets an autoscaler add a machine, and ends before Helm's default timeout of five minutes.
+/// Grace period before an unschedulable pod stalls the pool. It lets an autoscaler add a machine,
+/// and ends before Helm's default timeout of five minutes.
 const SCHEDULING_GRACE: SignedDuration = SignedDuration::from_mins(4);
-/// The default progress deadline of a Deployment, for pods that give no cause.
+/// How long a pod may take to start if Kubernetes reports no cause. It equals the default progress
+/// deadline of a Deployment.
 pub const START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 /// A container that ran for less than this has crashed. The kubelet resets its back-off after it.
 const STABLE_RUN: SignedDuration = SignedDuration::from_mins(10);
 /// Maximum characters quoted from a Kubernetes message, so that the remedy is not cut off.
 const QUOTED_CHARACTERS_MAX: usize = 500;
 /// Maximum number of additional pods named for the same reason.
-const NAMED_MAX: usize = 4;
+const LISTED_PODS_MAX: usize = 4;
 
 /// Why one pod cannot start.
 #[derive(Debug)]
-pub struct Obstacle {
+pub struct StartupProblem {
     pod: String,
     reason: Reason,
-    /// The cause and the remedy.
+    /// A message with the cause and the remedy.
     text: String,
-    /// Whether the grace period has expired.
+    /// Whether the grace period has expired, so that this problem makes the pool `Stalled`.
     stalls: bool,
 }
 
-/// The reason, the text and the grace period.
+/// Why a pod cannot start: the condition reason, the message, and the grace period before the pool
+/// counts as stalled.
 type Cause = (Reason, String, SignedDuration);
 
-impl Obstacle {
-    /// Examines a pod, and its volume claim if it has one.
+impl StartupProblem {
+    /// Returns why a pod cannot start, judging by its status and its volume claim, or `None` if no
+    /// cause is known.
     pub fn diagnose(
         pod: &Pod,
         claim: Option<&PersistentVolumeClaim>,
         now: Timestamp,
-    ) -> Option<Obstacle> {
+    ) -> Option<StartupProblem> {
         let status = pod.status.as_ref();
         let ready = condition(pod, "Ready");
         let ended = matches!(
@@ -67,11 +73,12 @@ impl Obstacle {
             let init = status.init_container_statuses.iter().flatten();
             init.chain(status.container_statuses.iter().flatten())
         });
-        let (reason, text, grace) = unscheduled(pod, claim).or_else(|| {
-            containers
-                .find_map(|one| crashing(&name, one, now).or_else(|| waiting(&name, one, waited)))
+        let (reason, text, grace) = scheduling_cause(pod, claim).or_else(|| {
+            containers.find_map(|one| {
+                crash_loop_cause(&name, one, now).or_else(|| waiting(&name, one, waited))
+            })
         })?;
-        Some(Obstacle {
+        Some(StartupProblem {
             pod: name,
             reason,
             text,
@@ -79,9 +86,9 @@ impl Obstacle {
         })
     }
 
-    /// Keeps the obstacle from stalling the pool if the pod is being replaced, since that may fix
-    /// it.
-    pub fn outdated_if(mut self, outdated: bool) -> Obstacle {
+    /// If `outdated` is set, keeps this problem from stalling the pool, because the pod is being
+    /// replaced and that may fix it.
+    pub fn outdated_if(mut self, outdated: bool) -> StartupProblem {
         self.stalls &= !outdated;
         self
     }
@@ -98,7 +105,7 @@ fn quote(message: Option<&str>) -> String {
     message.chars().take(QUOTED_CHARACTERS_MAX).collect()
 }
 
-fn unscheduled(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause> {
+fn scheduling_cause(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause> {
     let scheduled = condition(pod, "PodScheduled");
     let has_machine = pod.spec.iter().any(|spec| spec.node_name.is_some());
     if has_machine || scheduled.is_some_and(|scheduled| scheduled.status == "True") {
@@ -116,7 +123,7 @@ fn unscheduled(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause
         .iter()
         .any(|sign| message.contains(sign))
     });
-    if let Some(cause) = claim.filter(|_| about_volume).and_then(unbound) {
+    if let Some(cause) = claim.filter(|_| about_volume).and_then(unbound_claim_cause) {
         return Some(cause);
     }
     let text = format!(
@@ -127,7 +134,7 @@ fn unscheduled(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause
     Some((Reason::Unschedulable, text, SCHEDULING_GRACE))
 }
 
-fn unbound(claim: &PersistentVolumeClaim) -> Option<Cause> {
+fn unbound_claim_cause(claim: &PersistentVolumeClaim) -> Option<Cause> {
     let name = claim.name_any();
     let phase = claim
         .status
@@ -165,8 +172,9 @@ fn unbound(claim: &PersistentVolumeClaim) -> Option<Cause> {
     Some((Reason::VolumeNotBound, text, grace))
 }
 
-/// A crash loop alternates between running, terminated and waiting, and each state must count.
-fn crashing(pod: &str, container: &ContainerStatus, now: Timestamp) -> Option<Cause> {
+/// Returns the cause if the container is in a crash loop. A crash loop alternates between running,
+/// terminated and waiting, so each of these states must be recognized.
+fn crash_loop_cause(pod: &str, container: &ContainerStatus, now: Timestamp) -> Option<Cause> {
     let state = container.state.as_ref()?;
     let last = container.last_state.as_ref()?.terminated.as_ref()?;
     let run = last.started_at.as_ref().zip(last.finished_at.as_ref());
@@ -255,10 +263,10 @@ fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Op
 /// Adds the obstacles to the conditions of a pool that is not ready. Call it after `Ready` is set.
 /// Returns the reason and message for `Stalled` if an obstacle needs an administrator.
 pub fn report(
-    mut obstacles: Vec<Obstacle>,
+    mut obstacles: Vec<StartupProblem>,
     conditions: &mut Conditions<'_>,
 ) -> Option<(Reason, String)> {
-    if obstacles.is_empty() || !conditions.is_not("Ready") {
+    if obstacles.is_empty() || !conditions.is_false("Ready") {
         return None;
     }
     obstacles.sort_by_key(|one| (!one.stalls, one.reason as usize, one.pod.clone()));
@@ -271,25 +279,25 @@ pub fn report(
         }
         return Some((reason, text));
     }
-    conditions.append("Ready", &text);
+    conditions.append_message("Ready", &text);
     for type_ in ["Progressing", "Degraded"] {
-        if conditions.is(type_) {
-            conditions.append(type_, &text);
+        if conditions.is_true(type_) {
+            conditions.append_message(type_, &text);
         }
     }
     None
 }
 
 /// Describes the first of several pods with the same reason, and names the others.
-fn describe(group: &[Obstacle]) -> String {
+fn describe(group: &[StartupProblem]) -> String {
     let (first, others) = (&group[0], &group[1..]);
     let mut names: Vec<String> = others
         .iter()
-        .take(NAMED_MAX)
+        .take(LISTED_PODS_MAX)
         .map(|one| one.pod.clone())
         .collect();
-    if others.len() > NAMED_MAX {
-        names.push(format!("{} more", others.len() - NAMED_MAX));
+    if others.len() > LISTED_PODS_MAX {
+        names.push(format!("{} more", others.len() - LISTED_PODS_MAX));
     }
     let also = if names.is_empty() {
         String::new()

@@ -1,4 +1,4 @@
-//! Pods as the scheduler and the kubelet report them, and the conditions that follow.
+//! Tests which conditions result from the pod states that the scheduler and the kubelet report.
 
 use serde_json::{Value, json};
 
@@ -7,13 +7,13 @@ use crate::conditions::find;
 
 const START: &str = "1970-01-01T00:00:00Z";
 /// The scheduler's message for a claim that nothing provisions.
-pub const UNBOUND: &str =
+pub const UNBOUND_CLAIM_MESSAGE: &str =
     "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.";
 /// The scheduler's message for a pod that requests too much CPU.
-pub const NO_CPU: &str = "0/3 nodes are available: 3 Insufficient cpu.";
+pub const INSUFFICIENT_CPU_MESSAGE: &str = "0/3 nodes are available: 3 Insufficient cpu.";
 
 /// Returns an unschedulable pod created at second 0.
-pub fn pending(message: &str) -> Value {
+pub fn pending_pod(message: &str) -> Value {
     let refused = json!({"type": "PodScheduled", "status": "False", "message": message});
     json!({
         "metadata": {"name": "a", "creationTimestamp": START},
@@ -21,7 +21,7 @@ pub fn pending(message: &str) -> Value {
     })
 }
 
-fn started(state: Value, last: Value) -> Value {
+fn started_pod(state: Value, last: Value) -> Value {
     json!({"metadata": {"name": "a"}, "spec": {"nodeName": "m", "containers": []}, "status": {
         "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": START}],
         "containerStatuses": [{
@@ -31,19 +31,19 @@ fn started(state: Value, last: Value) -> Value {
     }})
 }
 
-fn waits(reason: &str) -> Value {
+fn waiting_pod(reason: &str) -> Value {
     let state = json!({"waiting": {"reason": reason, "message": "from the kubelet"}});
-    started(state, Value::Null)
+    started_pod(state, Value::Null)
 }
 
-fn exit(reason: &str) -> Value {
+fn terminated_state(reason: &str) -> Value {
     json!({"exitCode": 7, "reason": reason, "startedAt": START, "finishedAt": START})
 }
 
-fn obstacle(pod: &Value, claim: &Value, second: i64) -> Option<Obstacle> {
+fn obstacle(pod: &Value, claim: &Value, second: i64) -> Option<StartupProblem> {
     let pod: Pod = serde_json::from_value(pod.clone()).unwrap();
     let claim: Option<PersistentVolumeClaim> = serde_json::from_value(claim.clone()).unwrap();
-    Obstacle::diagnose(
+    StartupProblem::diagnose(
         &pod,
         claim.as_ref(),
         Timestamp::from_second(second).unwrap(),
@@ -51,12 +51,12 @@ fn obstacle(pod: &Value, claim: &Value, second: i64) -> Option<Obstacle> {
 }
 
 /// Returns whether the pool is stalled, with the reason and message of `Ready`.
-fn summary(obstacles: Vec<Obstacle>) -> (bool, String, String) {
+fn summary(obstacles: Vec<StartupProblem>) -> (bool, String, String) {
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     conditions.set("Ready", false, Reason::Working, "0 of 2");
     report(obstacles, &mut conditions);
     conditions.summarize();
-    let stalled = conditions.is("Stalled");
+    let stalled = conditions.is_true("Stalled");
     let all = conditions.finish(&[]);
     let ready = find(&all, "Ready").unwrap();
     (stalled, ready.reason.clone(), ready.message.clone())
@@ -69,43 +69,53 @@ fn every_cause_is_named_at_once_and_stalls_within_five_minutes() {
     let classed = json!({"spec": {"storageClassName": "fast"}});
     let bound = json!({"status": {"phase": "Bound"}});
     let back_off = json!({"waiting": {"reason": "CrashLoopBackOff"}});
-    let crashed = |reason| started(back_off.clone(), exit(reason));
+    let crashed = |reason| started_pod(back_off.clone(), terminated_state(reason));
     let elsewhere = "3 node(s) didn't match PersistentVolume's node affinity";
     for (pod, claim, reason, words) in [
         (
-            pending(UNBOUND),
+            pending_pod(UNBOUND_CLAIM_MESSAGE),
             &classless,
             "VolumeNotBound",
             "StorageClass as the default",
         ),
         (
-            pending(UNBOUND),
+            pending_pod(UNBOUND_CLAIM_MESSAGE),
             &classed,
             "VolumeNotBound",
             "StorageClass fast exists",
         ),
         (
-            pending(NO_CPU),
+            pending_pod(INSUFFICIENT_CPU_MESSAGE),
             &classed,
             "Unschedulable",
             "Insufficient cpu). Add a node",
         ),
-        (pending(NO_CPU), &none, "Unschedulable", "spec.template"),
-        (pending(elsewhere), &bound, "Unschedulable", "node affinity"),
         (
-            waits("ErrImagePull"),
+            pending_pod(INSUFFICIENT_CPU_MESSAGE),
+            &none,
+            "Unschedulable",
+            "spec.template",
+        ),
+        (
+            pending_pod(elsewhere),
+            &bound,
+            "Unschedulable",
+            "node affinity",
+        ),
+        (
+            waiting_pod("ErrImagePull"),
             &none,
             "ImagePullFailed",
             "example/relay:1",
         ),
         (
-            waits("ImagePullBackOff"),
+            waiting_pod("ImagePullBackOff"),
             &bound,
             "ImagePullFailed",
             "imagePullSecrets",
         ),
         (
-            waits("CreateContainerConfigError"),
+            waiting_pod("CreateContainerConfigError"),
             &none,
             "ContainerNotCreated",
             "from the kubelet",
@@ -129,7 +139,7 @@ fn every_cause_is_named_at_once_and_stalls_within_five_minutes() {
 #[test]
 fn an_image_that_is_not_loaded_stalls_at_once_unless_the_pod_is_outdated() {
     for outdated in [false, true] {
-        let found = obstacle(&waits("ErrImageNeverPull"), &Value::Null, 0).unwrap();
+        let found = obstacle(&waiting_pod("ErrImageNeverPull"), &Value::Null, 0).unwrap();
         let (stalled, reason, text) = summary(vec![found.outdated_if(outdated)]);
         assert_eq!(
             (stalled, reason == "ImageNotLoaded"),
@@ -140,30 +150,34 @@ fn an_image_that_is_not_loaded_stalls_at_once_unless_the_pod_is_outdated() {
 }
 
 #[test]
-fn a_crash_loop_is_told_apart_from_a_pod_that_only_waits() {
+fn crash_loop_is_distinguished_from_a_waiting_pod() {
     let stalls = |pod: &Value, second| obstacle(pod, &Value::Null, second).map(|one| one.stalls);
     let running = json!({"running": {"startedAt": "1970-01-01T00:05:00Z"}});
-    let restarted = started(running.clone(), exit("Error"));
+    let restarted = started_pod(running.clone(), terminated_state("Error"));
     assert_eq!(stalls(&restarted, 301), Some(true));
-    // The container stays up, and is not ready for another reason.
+    // A container that has stayed up for an hour is not in a crash loop, even if it is not ready.
     assert_eq!(stalls(&restarted, 3600), None);
-    let exited = started(json!({"terminated": exit("Error")}), exit("Error"));
+    let exited = started_pod(
+        json!({"terminated": terminated_state("Error")}),
+        terminated_state("Error"),
+    );
     assert_eq!(stalls(&exited, 301), Some(true));
-    let mut long_run = exit("Error");
+    let mut long_run = terminated_state("Error");
     long_run["startedAt"] = json!("1969-12-31T00:00:00Z");
-    assert_eq!(stalls(&started(running, long_run), 301), None);
+    assert_eq!(stalls(&started_pod(running, long_run), 301), None);
 
-    let creating = waits("ContainerCreating");
+    let creating = waiting_pod("ContainerCreating");
     let found = [10, 300, 600].map(|second| stalls(&creating, second));
     assert_eq!(found, [None, Some(false), Some(true)]);
-    let mut leaving = pending(NO_CPU);
+    let mut leaving = pending_pod(INSUFFICIENT_CPU_MESSAGE);
     leaving["metadata"]["deletionTimestamp"] = json!(START);
     assert_eq!(stalls(&leaving, 3600), None);
 }
 
 #[test]
 fn every_cause_is_reported_once_however_many_pods_have_it() {
-    let pods = std::iter::repeat_n(pending(NO_CPU), 500).chain([waits("ErrImagePull")]);
+    let pods = std::iter::repeat_n(pending_pod(INSUFFICIENT_CPU_MESSAGE), 500)
+        .chain([waiting_pod("ErrImagePull")]);
     let (_, _, text) = summary(
         pods.filter_map(|pod| obstacle(&pod, &Value::Null, 300))
             .collect(),

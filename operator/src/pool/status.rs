@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::refusal::NO_SUCH_FIELD;
+use super::rejection::UNKNOWN_FIELD_ERROR_PREFIX;
 use crate::conditions::{Conditions, Reason, find, is_true};
 use crate::ssa::{self, Controller};
 
@@ -27,7 +27,7 @@ where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
 {
     match ssa::apply_status(api, controller, name, &status).await {
-        Err(kube::Error::Api(error)) if error.message.starts_with(NO_SUCH_FIELD) => {}
+        Err(kube::Error::Api(error)) if error.message.starts_with(UNKNOWN_FIELD_ERROR_PREFIX) => {}
         outcome => return outcome,
     }
     status[CLUSTER_GENERATION] = Value::Null;
@@ -89,7 +89,7 @@ pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut C
         for other in stalled.skip(1) {
             let cause =
                 find(&other.conditions, "Stalled").map_or("", |cause| cause.message.as_str());
-            conditions.append("Ready", &format!("{}: {cause}", other.name));
+            conditions.append_message("Ready", &format!("{}: {cause}", other.name));
         }
     } else if let Some(pool) = pools.iter().find(|pool| !pool.is_current(cluster)) {
         let text = format!("{}: the latest change is not applied yet", pool.name);
@@ -145,7 +145,7 @@ mod tests {
             conditions.set("Ready", true, Reason::AsDeclared, "all pods are ready");
             aggregate(&cluster, &pools, &mut conditions);
             conditions.summarize();
-            assert!(conditions.is(expected), "{:?}", conditions.finish(&[]));
+            assert!(conditions.is_true(expected), "{:?}", conditions.finish(&[]));
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
         let mut conditions = Conditions::new(&[], Some(7), Timestamp::UNIX_EPOCH);
         aggregate(&cluster, &pools, &mut conditions);
         conditions.summarize();
-        assert!(conditions.is("Stalled"));
+        assert!(conditions.is_true("Stalled"));
         let all = conditions.finish(&[]);
         let stalled = find(&all, "Stalled").unwrap();
         assert_eq!(stalled.reason, "VolumeNotBound");

@@ -37,7 +37,7 @@ fn status(node: u64, groups: Vec<GroupStatus>) -> NodeStatus {
 }
 
 #[test]
-fn silent_nodes_groups_without_leader_and_copies_that_lag_are_seen() {
+fn detects_silent_nodes_leaderless_groups_and_lagging_replicas() {
     let first = status(
         1,
         vec![
@@ -56,12 +56,16 @@ fn silent_nodes_groups_without_leader_and_copies_that_lag_are_seen() {
     );
     let answer = merge_statuses(&[first, second]);
     assert_eq!(
-        (answer.groups, answer.with_leader, answer.in_sync),
+        (
+            answer.groups,
+            answer.groups_with_leader,
+            answer.groups_in_sync
+        ),
         (3, 2, 1)
     );
     assert_eq!(answer.nodes.len(), 3);
     assert_eq!(
-        (answer.nodes[&1].leads, answer.nodes[&3].stage),
+        (answer.nodes[&1].led_groups, answer.nodes[&3].stage),
         (2, MemberStage::Silent)
     );
     assert_eq!(answer.overview, None, "single nodes are no overview");
@@ -102,7 +106,11 @@ fn group_is_in_sync_when_placed_and_all_voters_report() {
     };
     let answer = from_members(&members);
     assert_eq!(
-        (answer.groups, answer.with_leader, answer.in_sync),
+        (
+            answer.groups,
+            answer.groups_with_leader,
+            answer.groups_in_sync
+        ),
         (5, 4, 1)
     );
     assert_eq!(answer.nodes[&2].stage, MemberStage::Leaving);

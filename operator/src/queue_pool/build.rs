@@ -13,8 +13,9 @@ use crate::pool::build;
 use crate::ssa;
 use crate::template;
 
-/// Termination grace period. A queue node needs seconds to hand over leadership and flush.
-const GRACE_SECONDS: u32 = 60;
+/// Termination grace period of a queue pod, in seconds. A queue node needs a few seconds to hand
+/// over leadership and flush.
+const TERMINATION_GRACE_SECONDS: u32 = 60;
 
 /// The inputs for building a queue pool's objects.
 pub struct PoolInputs<'a> {
@@ -22,15 +23,15 @@ pub struct PoolInputs<'a> {
     pub pool: &'a QueuePool,
     /// The pool's cluster.
     pub cluster: &'a RelayCluster,
-    /// Names and labels.
-    pub name: &'a PoolName,
+    /// The pool's identity, from which object names and labels are derived.
+    pub pool_name: &'a PoolName,
     /// The container image.
     pub image: &'a str,
     /// Id of the queue.
     pub cluster_id: &'a str,
 }
 
-/// Names and labels of a pool.
+/// Returns the identity from which a queue pool's object names and labels are derived.
 pub fn name(pool: &QueuePool, namespace: &str) -> PoolName {
     PoolName {
         namespace: namespace.into(),
@@ -43,28 +44,28 @@ pub fn name(pool: &QueuePool, namespace: &str) -> PoolName {
 /// Builds the client Service and the headless Service that gives each pod a DNS name. Both include
 /// pods that are not ready. The first election needs all names, and one leaderless shard makes
 /// every node unready while clients must still reach the other shards.
-pub fn services(pool: &QueuePool, name: &PoolName) -> [Value; 2] {
+pub fn services(pool: &QueuePool, pool_name: &PoolName) -> [Value; 2] {
     let service = |service: &str, mut spec: Value| {
         spec["ipFamilyPolicy"] = json!("PreferDualStack");
         json!({
             "apiVersion": "v1", "kind": "Service",
-            "metadata": {"name": service, "labels": name.labels(), "ownerReferences": ssa::owner(pool)},
+            "metadata": {"name": service, "labels": pool_name.labels(), "ownerReferences": ssa::owner_references(pool)},
             "spec": spec,
         })
     };
     let port = |port: &str, number: u16| json!({"name": port, "port": number, "targetPort": port, "protocol": "TCP"});
     [
         service(
-            &name.object(),
+            &pool_name.object_name(),
             json!({
-                "type": "ClusterIP", "publishNotReadyAddresses": true, "selector": name.selector(),
+                "type": "ClusterIP", "publishNotReadyAddresses": true, "selector": pool_name.selector(),
                 "ports": [port("client", CLIENT_PORT)],
             }),
         ),
         service(
-            &names::queue_peers(&name.pool),
+            &names::queue_peers(&pool_name.pool),
             json!({
-                "type": "ClusterIP", "clusterIP": "None", "publishNotReadyAddresses": true, "selector": name.selector(),
+                "type": "ClusterIP", "clusterIP": "None", "publishNotReadyAddresses": true, "selector": pool_name.selector(),
                 "ports": [port("client", CLIENT_PORT), port("peer", PEER_PORT)],
             }),
         ),
@@ -79,13 +80,13 @@ pub fn services(pool: &QueuePool, name: &PoolName) -> [Value; 2] {
 ///
 /// Unready nodes may be evicted only while the budget is met: while a group has no leader, no node
 /// is ready and all are needed. A pod that never started is `Pending` and can always be evicted.
-pub fn disruption_budget(pool: &QueuePool, name: &PoolName, members: usize) -> Option<Value> {
-    let mut selector = name.selector();
+pub fn disruption_budget(pool: &QueuePool, pool_name: &PoolName, members: usize) -> Option<Value> {
+    let mut selector = pool_name.selector();
     selector.insert(names::MEMBER.into(), json!("joined"));
     (members > 1).then(|| {
         json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-            "metadata": {"name": name.object(), "labels": name.labels(), "ownerReferences": ssa::owner(pool)},
+            "metadata": {"name": pool_name.object_name(), "labels": pool_name.labels(), "ownerReferences": ssa::owner_references(pool)},
             "spec": {
                 "minAvailable": members - 1,
                 "selector": {"matchLabels": selector},
@@ -100,11 +101,11 @@ pub fn disruption_budget(pool: &QueuePool, name: &PoolName, members: usize) -> O
 /// claim with the pool if required.
 pub fn claim(inputs: &PoolInputs<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> Value {
     let storage = &inputs.pool.spec.storage;
-    let mut labels = inputs.name.labels();
+    let mut labels = inputs.pool_name.labels();
     labels.insert(names::NODE_ID.into(), json!(node.to_string()));
     labels.insert(names::CLUSTER_ID.into(), json!(inputs.cluster_id));
     let mut metadata =
-        json!({"name": names::queue_claim(&inputs.name.pool, node), "labels": labels});
+        json!({"name": names::queue_claim(&inputs.pool_name.pool, node), "labels": labels});
     if let Some(initial) = initial {
         let list: Vec<String> = initial.iter().map(u64::to_string).collect();
         metadata["annotations"] = json!({names::INITIAL_CLUSTER: list.join(",")});
@@ -117,13 +118,13 @@ pub fn claim(inputs: &PoolInputs<'_>, node: u64, initial: Option<&BTreeSet<u64>>
         spec["storageClassName"] = json!(class);
     }
     let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec});
-    gitops::protect(&mut claim);
+    gitops::protect_from_pruning(&mut claim);
     claim
 }
 
 /// Hashes the user-visible pod settings. A different hash replaces the pod. Operator-generated
 /// details are excluded, so upgrading only the operator replaces no pod.
-pub fn hash(inputs: &PoolInputs<'_>) -> String {
+pub fn template_hash(inputs: &PoolInputs<'_>) -> String {
     let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let seen = json!({
         "image": inputs.image,
@@ -133,9 +134,9 @@ pub fn hash(inputs: &PoolInputs<'_>) -> String {
     names::digest(&seen.to_string())
 }
 
-/// Returns whether the cluster autoscaler may evict the pods, within the disruption budget. By
-/// default it does not evict pods of a custom controller. Evicting the only replica of a shard
-/// would interrupt mail.
+/// Returns the value of the `safe-to-evict` annotation: whether the cluster autoscaler may evict
+/// the pods, within the disruption budget. By default the autoscaler does not evict pods of a
+/// custom controller. Evicting the only replica of a shard would interrupt mail.
 pub fn safe_to_evict(inputs: &PoolInputs<'_>) -> String {
     let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let declared = template
@@ -153,7 +154,7 @@ pub fn pod(
     initial: Option<&BTreeSet<u64>>,
     joined: bool,
 ) -> Value {
-    let (pool, namespace) = (&inputs.name.pool, &inputs.name.namespace);
+    let (pool, namespace) = (&inputs.pool_name.pool, &inputs.pool_name.namespace);
     let host = |node: u64| names::queue_host(pool, namespace, node);
     let (list, state) = match initial {
         Some(initial) => (initial.clone(), "new"),
@@ -167,7 +168,7 @@ pub fn pod(
         .map(|node| format!("{node}={}:{PEER_PORT}", host(*node)))
         .collect();
     let mut args: Vec<String> = vec!["queue".into()];
-    let mut flag = |name: &str, value: String| args.extend([format!("--{name}"), value]);
+    let mut flag = |pool_name: &str, value: String| args.extend([format!("--{pool_name}"), value]);
     flag("cluster-id", inputs.cluster_id.into());
     flag("node-id", node.to_string());
     flag("initial-cluster", list.join(","));
@@ -178,15 +179,14 @@ pub fn pod(
     flag("advertise-client", format!("{}:{CLIENT_PORT}", host(node)));
     flag("data", DATA_DIR.into());
     flag("pki", PKI_DIR.into());
-    flag("listen", build::any_address(CLIENT_PORT));
-    flag("listen-peer", build::any_address(PEER_PORT));
-    flag("admin-listen", build::any_address(ADMIN_PORT));
+    flag("listen", build::wildcard_address(CLIENT_PORT));
+    flag("listen-peer", build::wildcard_address(PEER_PORT));
+    flag("admin-listen", build::wildcard_address(ADMIN_PORT));
     flag("log-format", "json".into());
 
     let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let mut container = build::container(inputs.image, &args, &template);
-    let port =
-        |name: &str, number: u16| json!({"name": name, "containerPort": number, "protocol": "TCP"});
+    let port = |pool_name: &str, number: u16| json!({"name": pool_name, "containerPort": number, "protocol": "TCP"});
     container["ports"] = json!([
         port("client", CLIENT_PORT),
         port("peer", PEER_PORT),
@@ -196,8 +196,8 @@ pub fn pod(
         {"name": "pki", "mountPath": PKI_DIR, "readOnly": true},
         {"name": "data", "mountPath": DATA_DIR},
     ]);
-    // Since Kubernetes 1.35, a pod inherits this label from its node. On older versions, or without
-    // zones, the value is empty.
+    // Since Kubernetes 1.35, a pod inherits the zone label from its node. On older versions, or
+    // without zones, the value is empty.
     let zone = format!("metadata.labels['{}']", names::ZONE);
     container["env"] = json!([
         {"name": "POSTROAD_ZONE", "valueFrom": {"fieldRef": {"fieldPath": zone}}},
@@ -205,33 +205,39 @@ pub fn pod(
     ]);
     let pod_name = names::queue_pod(pool, node);
     let volumes = vec![
-        build::pki_volume(&inputs.name.cluster, &names::leaf_secret(&pod_name)),
+        build::pki_volume(&inputs.pool_name.cluster, &names::leaf_secret(&pod_name)),
         json!({"name": "data", "persistentVolumeClaim": {"claimName": names::queue_claim(pool, node)}}),
     ];
-    let mut pod = build::pod(inputs.cluster, inputs.name, &template, container, volumes);
+    let mut pod = build::pod(
+        inputs.cluster,
+        inputs.pool_name,
+        &template,
+        container,
+        volumes,
+    );
     pod["apiVersion"] = json!("v1");
     pod["kind"] = json!("Pod");
     pod["metadata"]["name"] = json!(pod_name);
-    pod["metadata"]["ownerReferences"] = ssa::owner(inputs.pool);
+    pod["metadata"]["ownerReferences"] = ssa::owner_references(inputs.pool);
     pod["metadata"]["labels"][names::NODE_ID] = json!(node.to_string());
     if joined {
         pod["metadata"]["labels"][names::MEMBER] = json!("joined");
     }
-    pod["metadata"]["annotations"][names::TEMPLATE_HASH] = json!(hash(inputs));
+    pod["metadata"]["annotations"][names::TEMPLATE_HASH] = json!(template_hash(inputs));
     pod["metadata"]["annotations"][names::SAFE_TO_EVICT] = json!(safe_to_evict(inputs));
-    // The scheduler ignores the spread constraints on machines without a zone label. A preference
-    // leaves no pod Pending.
+    // Add pod anti-affinity, because the scheduler ignores spread constraints on machines without a
+    // zone label. It is only a preference, so no pod stays Pending.
     let apart = &mut pod["spec"]["affinity"]["podAntiAffinity"];
     if apart.is_null() {
         *apart = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": {
-            "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": inputs.name.selector()},
+            "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": inputs.pool_name.selector()},
         }}]});
     }
-    // Both fields are needed for the pod's DNS name, without which the first election never
-    // completes.
+    // Both `hostname` and `subdomain` are needed for the pod's DNS name, without which the first
+    // Raft election never completes.
     pod["spec"]["hostname"] = json!(pod_name);
     pod["spec"]["subdomain"] = json!(names::queue_peers(pool));
-    pod["spec"]["terminationGracePeriodSeconds"] = json!(GRACE_SECONDS);
+    pod["spec"]["terminationGracePeriodSeconds"] = json!(TERMINATION_GRACE_SECONDS);
     pod
 }
 

@@ -17,23 +17,24 @@ pub fn with_inputs<T>(test: impl FnOnce(&PoolInputs<'_>) -> T) -> T {
     test(&PoolInputs {
         pool: &pool,
         cluster: &cluster,
-        name: &name,
+        pool_name: &name,
         image: "image:1",
         cluster_id: "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09",
     })
 }
 
 #[test]
-fn the_first_nodes_know_each_other_and_later_ones_wait_to_be_added() {
-    with_inputs(|parts| {
+fn initial_nodes_bootstrap_and_later_nodes_join() {
+    with_inputs(|inputs| {
         let first = BTreeSet::from([1, 2, 3]);
-        let first = pod(parts, 2, Some(&first), true).to_string();
+        let first = pod(inputs, 2, Some(&first), true).to_string();
         let list = "1=main-queue-1.main-queue-peers.mail.svc:7101,2=main-queue-2";
         assert!(first.contains(list) && first.contains("\"new\""), "{first}");
-        let later = pod(parts, 4, None, false);
+        let later = pod(inputs, 4, None, false);
         assert!(later.to_string().contains("\"existing\""), "{later}");
         assert!(later["metadata"]["labels"][names::MEMBER].is_null());
-        // Without both fields, the first election never completes.
+        // Without both `hostname` and `subdomain`, the pod has no DNS name and the first Raft
+        // election never completes.
         assert_eq!(later["spec"]["hostname"], "main-queue-4");
         assert_eq!(later["spec"]["subdomain"], "main-queue-peers");
         assert_restricted(&later);
@@ -48,18 +49,18 @@ fn the_first_nodes_know_each_other_and_later_ones_wait_to_be_added() {
 
 #[test]
 fn pod_hash_covers_only_user_visible_settings() {
-    with_inputs(|parts| {
-        let before = hash(parts);
-        let labelled = hash(&PoolInputs {
+    with_inputs(|inputs| {
+        let before = template_hash(inputs);
+        let labelled = template_hash(&PoolInputs {
             cluster_id: "other",
-            ..*parts
+            ..*inputs
         });
         assert_eq!(before, labelled);
         assert_ne!(
             before,
-            hash(&PoolInputs {
+            template_hash(&PoolInputs {
                 image: "image:2",
-                ..*parts
+                ..*inputs
             })
         );
     });
@@ -67,19 +68,19 @@ fn pod_hash_covers_only_user_visible_settings() {
 
 #[test]
 fn claims_never_have_owner_references() {
-    with_inputs(|parts| {
-        let kept = claim(parts, 1, Some(&BTreeSet::from([1, 2, 3])));
+    with_inputs(|inputs| {
+        let kept = claim(inputs, 1, Some(&BTreeSet::from([1, 2, 3])));
         assert!(kept["metadata"]["ownerReferences"].is_null());
         assert_eq!(
             kept["metadata"]["annotations"][names::INITIAL_CLUSTER],
             "1,2,3"
         );
-        let mut pool = parts.pool.clone();
+        let mut pool = inputs.pool.clone();
         pool.spec.storage.when_deleted = Retention::Delete;
         let goes = claim(
             &PoolInputs {
                 pool: &pool,
-                ..*parts
+                ..*inputs
             },
             4,
             None,
@@ -91,7 +92,7 @@ fn claims_never_have_owner_references() {
 
 #[test]
 fn a_pod_knows_its_machine_and_prefers_one_without_its_peers() {
-    let pod = with_inputs(|parts| pod(parts, 4, None, true));
+    let pod = with_inputs(|inputs| pod(inputs, 4, None, true));
     let machine = &pod["spec"]["containers"][0]["env"][1];
     assert_eq!(machine["name"], "POSTROAD_MACHINE");
     assert_eq!(
@@ -111,7 +112,7 @@ fn the_autoscaler_may_evict_a_node_whose_shards_have_other_copies() {
         (refused, "false"),
     ] {
         let pool = &QueuePool::new("main", serde_json::from_value(spec).unwrap());
-        let pod = with_inputs(|parts| pod(&PoolInputs { pool, ..*parts }, 4, None, true));
+        let pod = with_inputs(|inputs| pod(&PoolInputs { pool, ..*inputs }, 4, None, true));
         assert_eq!(
             pod["metadata"]["annotations"][names::SAFE_TO_EVICT],
             expected
@@ -120,11 +121,11 @@ fn the_autoscaler_may_evict_a_node_whose_shards_have_other_copies() {
 }
 
 #[test]
-fn a_queue_is_reached_over_both_families() {
-    for service in with_inputs(|parts| services(parts.pool, parts.name)) {
+fn queue_services_and_listeners_are_dual_stack() {
+    for service in with_inputs(|inputs| services(inputs.pool, inputs.pool_name)) {
         assert_eq!(service["spec"]["ipFamilyPolicy"], "PreferDualStack");
     }
-    let pod = with_inputs(|parts| pod(parts, 4, None, true)).to_string();
+    let pod = with_inputs(|inputs| pod(inputs, 4, None, true)).to_string();
     let has_ipv6 = std::net::TcpListener::bind("[::]:0").is_ok();
     let wildcard = if has_ipv6 { "[::]:" } else { "0.0.0.0:" };
     assert_eq!(pod.matches(wildcard).count(), 3, "{pod}");
@@ -133,7 +134,7 @@ fn a_queue_is_reached_over_both_families() {
 #[test]
 fn gitops_tools_neither_track_nor_prune_a_claim() {
     let metadata =
-        with_inputs(|parts| claim(parts, 1, Some(&BTreeSet::from([1]))))["metadata"].take();
+        with_inputs(|inputs| claim(inputs, 1, Some(&BTreeSet::from([1]))))["metadata"].take();
     assert!(metadata["labels"].get(names::INSTANCE).is_none());
     let annotations = &metadata["annotations"];
     assert_eq!(

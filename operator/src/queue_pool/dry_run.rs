@@ -41,7 +41,8 @@ pub async fn dry_run(
 /// Returns whether a dry-run error is expected and does not count against the new pod.
 fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bool {
     match status.code {
-        // The name is taken as expected. That is checked last, after all other checks have passed.
+        // A name conflict with the current pod is expected. The API server checks it last, after
+        // all other checks have passed.
         409 => true,
         // An admission webhook does not support dry runs.
         400 => status.message.contains("does not support dry run"),
@@ -58,11 +59,11 @@ fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bo
 /// Returns whether the new pod's requests and limits are all at most those of the current pod.
 fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
     let (wanted, present) = (resource_amounts(wanted), resource_amounts(present));
-    wanted.iter().all(|(what, text)| {
-        let Some(had) = present.get(what) else {
+    wanted.iter().all(|(resource_name, text)| {
+        let Some(had) = present.get(resource_name) else {
             return false;
         };
-        let enough = amount(text).zip(amount(had));
+        let enough = parse_amount(text).zip(parse_amount(had));
         text == had || enough.is_some_and(|(text, had)| text <= had)
     })
 }
@@ -70,23 +71,23 @@ fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
 /// Returns a pod's requests and limits, keyed by section and resource name.
 fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let mut asked = BTreeMap::new();
+    let mut amounts_by_name = BTreeMap::new();
     for resources in containers.filter_map(|one| one.resources.as_ref()) {
         let both = [
             ("requests", &resources.requests),
             ("limits", &resources.limits),
         ];
         for (kind, amounts) in both {
-            for (what, amount) in amounts.iter().flatten() {
-                asked.insert((kind, what.as_str()), amount.0.as_str());
+            for (resource_name, amount) in amounts.iter().flatten() {
+                amounts_by_name.insert((kind, resource_name.as_str()), amount.0.as_str());
             }
         }
     }
-    asked
+    amounts_by_name
 }
 
 /// Parses the common forms of a Kubernetes quantity.
-fn amount(text: &str) -> Option<f64> {
+fn parse_amount(text: &str) -> Option<f64> {
     let thousandths = text.strip_suffix('m').map(str::parse::<f64>);
     match thousandths {
         Some(number) => number.ok().map(|number| number / 1000.0),
@@ -113,16 +114,16 @@ mod tests {
     #[test]
     fn pod_is_deleted_only_if_replacement_is_admitted() {
         let old = pod(json!({"requests": {"cpu": "1"}}));
-        let taken = |code, message| {
+        let is_admitted = |code, message| {
             let status = Status::failure(message, "").with_code(code);
             is_harmless_error(&status, &old, Some(&old))
         };
-        assert!(taken(409, "pods \"main-queue-1\" already exists"));
-        assert!(taken(
+        assert!(is_admitted(409, "pods \"main-queue-1\" already exists"));
+        assert!(is_admitted(
             400,
             "admission webhook \"x\" does not support dry run"
         ));
-        assert!(taken(
+        assert!(is_admitted(
             403,
             "exceeded quota: mail, requested: pods=1, used: pods=3"
         ));
@@ -132,12 +133,12 @@ mod tests {
             (403, "violates PodSecurity"),
             (500, "etcd is away"),
         ] {
-            assert!(!taken(code, message), "{code} {message}");
+            assert!(!is_admitted(code, message), "{code} {message}");
         }
     }
 
     #[test]
-    fn in_a_full_quota_a_pod_makes_room_for_one_that_asks_for_no_more() {
+    fn full_quota_allows_replacement_with_no_larger_requests() {
         let old = pod(json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2"}}));
         let fits = |resources| requests_no_more(&pod(resources), &old);
         assert!(fits(

@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
 use rpc::client::{AdminClient, CallError};
 
-/// Interval between scans of the queue.
+/// Interval between scans for mail that is about to expire in a queue being deleted.
 const SCAN_INTERVAL: Duration = Duration::from_secs(300);
-/// Attempts due within this many milliseconds are checked now. It covers two scan intervals,
-/// because a scan may fail.
+/// A scan considers delivery attempts due within this many milliseconds. It covers two scan
+/// intervals, because a scan may fail.
 const LOOKAHEAD_MS: u64 = 600_000;
-/// An attempt within this many milliseconds of expiry is the last one. It covers a RelayCluster's
-/// longest first retry delay plus the duration of an attempt. For short-lived mail, it is capped at
-/// half the lifetime.
+/// A delivery attempt within this many milliseconds of a message's expiry counts as its last. It
+/// covers a RelayCluster's longest first retry delay plus the duration of an attempt. For
+/// short-lived mail, it is capped at half the lifetime.
 const LAST_ATTEMPT_MS: u64 = 70 * 60_000;
 /// The hold reason shown by `postroad queue list`.
 const HOLD_REASON: &str = "it would have expired undelivered while its QueuePool is being deleted";
@@ -27,32 +27,32 @@ const HOLD_REASON: &str = "it would have expired undelivered while its QueuePool
 pub struct ExpiryScans(Mutex<HashMap<String, Instant>>);
 
 impl ExpiryScans {
-    /// If a scan is due, holds mail that is about to have its last attempt. `now_ms` is the queue's
-    /// clock.
+    /// If a scan is due, puts mail on hold that is about to have its last delivery attempt.
+    /// `now_ms` is the queue's clock.
     ///
     /// # Errors
-    /// The queue does not respond.
+    /// Fails if the queue does not respond.
     pub async fn scan_if_due(
         &self,
         pool_key: &str,
         admin: &AdminClient,
         now_ms: u64,
     ) -> Result<(), CallError> {
-        let last = self.all().get(pool_key).copied();
+        let last = self.lock().get(pool_key).copied();
         if last.is_some_and(|last| last.elapsed() < SCAN_INTERVAL) {
             return Ok(());
         }
-        hold(admin, now_ms).await?;
-        self.all().insert(pool_key.to_owned(), Instant::now());
+        hold_expiring_mail(admin, now_ms).await?;
+        self.lock().insert(pool_key.to_owned(), Instant::now());
         Ok(())
     }
 
-    fn all(&self) -> parking_lot::MutexGuard<'_, HashMap<String, Instant>> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<String, Instant>> {
         self.0.lock()
     }
 }
 
-async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
+async fn hold_expiring_mail(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
     let filter = ItemFilter {
         expires_until_ms: now_ms + LOOKAHEAD_MS + LAST_ATTEMPT_MS,
         ..ItemFilter::default()
@@ -64,12 +64,14 @@ async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
         }
         ControlFlow::Continue(())
     };
-    admin.visit(&filter, each).await?;
+    admin.for_each_item(&filter, each).await?;
     if items.is_empty() {
         return Ok(());
     }
     let (count, action) = (items.len(), AdminAction::Hold);
-    let held = admin.act(action, items, "operator", HOLD_REASON).await?;
+    let held = admin
+        .apply_action(action, items, "operator", HOLD_REASON)
+        .await?;
     tracing::warn!(
         count,
         held = held.done,

@@ -20,22 +20,22 @@ use resource::{QueuePool, Retention};
 use rpc::client::{AdminClient, Summary};
 use serde_json::json;
 
-use super::ended::has_ended;
 use super::expiry::ExpiryScans;
+use super::termination::has_ended;
 use super::{leftover, observe};
 use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::names::{self, Component, PoolName};
 use crate::pki;
-use crate::pool::build::queue_of;
+use crate::pool::build::queue_address;
 use crate::pool::list_in_cluster;
 
 /// The finalizer's name.
 const NAME: &str = "postroad.dev/mail-is-left";
 /// The API server's finalizer that deletes all dependents before the pool. It would delete the
 /// nodes that hold the mail.
-const FOREGROUND: &str = "foregroundDeletion";
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// Timeout for asking the queue. On timeout the next reconcile retries, since the nodes may need to
 /// be recreated first.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -65,7 +65,7 @@ pub async fn reconcile_finalizer(
     let has = pool.finalizers().iter().any(|one| one == NAME);
     if pool.metadata.deletion_timestamp.is_none() {
         if has != would_lose_mail(pool) {
-            write(context, pool, &finalizers(pool, !has)).await?;
+            write_finalizers(context, pool, &desired_finalizers(pool, !has)).await?;
         }
         return Ok(DeletionState::NotDeleting);
     }
@@ -74,8 +74,8 @@ pub async fn reconcile_finalizer(
     }
     let namespaces: Api<Namespace> = Api::all(context.client.clone());
     let home = namespaces.get_opt(namespace).await?;
-    let going = home.is_none_or(|home| home.metadata.deletion_timestamp.is_some());
-    if going {
+    let is_deleting = home.is_none_or(|home| home.metadata.deletion_timestamp.is_some());
+    if is_deleting {
         return remove_finalizer(context, pool).await;
     }
     let name = super::build::name(pool, namespace);
@@ -83,28 +83,29 @@ pub async fn reconcile_finalizer(
         return remove_finalizer(context, pool).await;
     }
     if pool.annotations().contains_key(names::FORCE_FORGET) {
-        return release(context, pool, &name).await;
+        return delete_claims_and_release(context, pool, &name).await;
     }
-    let stays = finalizers(pool, true);
+    let stays = desired_finalizers(pool, true);
     if stays.len() < pool.finalizers().len() {
-        write(context, pool, &stays).await?;
+        write_finalizers(context, pool, &stays).await?;
     }
     Ok(DeletionState::By("the queue was not asked yet".into()))
 }
 
 /// Returns the finalizers that a pool should have. `ours` selects this module's finalizer, and
 /// foreign ones are kept.
-fn finalizers(pool: &QueuePool, ours: bool) -> Vec<String> {
-    let going = pool.metadata.deletion_timestamp.is_some();
+fn desired_finalizers(pool: &QueuePool, ours: bool) -> Vec<String> {
+    let is_deleting = pool.metadata.deletion_timestamp.is_some();
     let others = pool.finalizers().iter();
-    let others = others.filter(|one| *one != NAME && !(ours && going && *one == FOREGROUND));
+    let others =
+        others.filter(|one| *one != NAME && !(ours && is_deleting && *one == FOREGROUND_FINALIZER));
     let own = ours.then(|| NAME.to_owned());
     others.cloned().chain(own).collect()
 }
 
 /// Deletes the volume claims, then releases the pool. Each volume remains until its pod, which is
 /// deleted with the pool, has exited.
-async fn release(
+async fn delete_claims_and_release(
     context: &Context,
     pool: &QueuePool,
     name: &PoolName,
@@ -120,7 +121,7 @@ async fn release(
 /// Removes the finalizer without touching the volumes. Objects kept for the pool's mail are cleaned
 /// up shortly afterwards ([`leftover`]).
 async fn remove_finalizer(context: &Context, pool: &QueuePool) -> Result<DeletionState, Error> {
-    write(context, pool, &finalizers(pool, false)).await?;
+    write_finalizers(context, pool, &desired_finalizers(pool, false)).await?;
     Ok(DeletionState::Released)
 }
 
@@ -143,7 +144,7 @@ pub async fn advance_deletion(
         .is_empty()
     {
         // The pool never had a volume.
-        return release(context, pool, name).await;
+        return delete_claims_and_release(context, pool, name).await;
     }
     if let Some(text) = stop_edges(context, name).await? {
         return Ok(DeletionState::By(text));
@@ -166,7 +167,7 @@ pub async fn advance_deletion(
         Err(error) => return Err(error),
     };
     let address = names::queue_service(&name.pool, &name.namespace);
-    let queue = match context.queue(&name.namespace, &name.cluster, &address, &ca) {
+    let queue = match context.queue_client(&name.namespace, &name.cluster, &address, &ca) {
         Ok(queue) => queue,
         Err(error) => return Ok(blocked_by_unknown_state(&error.to_string())),
     };
@@ -227,10 +228,10 @@ fn replicas(deployment: &Deployment) -> usize {
 /// recreated briefly has no pod.
 fn count_accepting_edges(queue: &str, deployments: &[Deployment], pods: &[Pod]) -> usize {
     let pods = pods.iter().filter(|pod| !has_ended(pod));
-    let using_queue = pods.filter(|pod| pod.spec.as_ref().and_then(queue_of) == Some(queue));
+    let using_queue = pods.filter(|pod| pod.spec.as_ref().and_then(queue_address) == Some(queue));
     let declared = deployments.iter().filter(|one| {
         let spec = one.spec.as_ref();
-        spec.and_then(|spec| queue_of(spec.template.spec.as_ref()?)) == Some(queue)
+        spec.and_then(|spec| queue_address(spec.template.spec.as_ref()?)) == Some(queue)
     });
     using_queue.count().max(declared.map(replicas).sum())
 }
@@ -253,18 +254,21 @@ async fn release_if_empty(
         }
     };
     if left.messages == 0 {
-        return release(context, pool, name).await;
+        return delete_claims_and_release(context, pool, name).await;
     }
-    let place = format!("{}/{}", name.namespace, name.pool);
+    let pool_key = format!("{}/{}", name.namespace, name.pool);
     let holds = context
         .cache::<ExpiryScans>()
-        .scan_if_due(&place, admin, left.cluster_time_ms)
+        .scan_if_due(&pool_key, admin, left.cluster_time_ms)
         .await;
     if let Err(error) = holds {
         tracing::warn!(pool = name.pool, %error, "mail that may expire soon could not be held; it is tried again");
     }
-    let deliver = leftover::delivery_nodes(context, name).await?;
-    Ok(DeletionState::By(mail_left_message(&left, deliver)))
+    let delivery_node_count = leftover::count_delivery_nodes(context, name).await?;
+    Ok(DeletionState::By(mail_left_message(
+        &left,
+        delivery_node_count,
+    )))
 }
 
 fn blocked_by_unknown_state(reason: &str) -> DeletionState {
@@ -282,9 +286,9 @@ fn override_advice() -> String {
 }
 
 /// Builds the status message for a queue that still holds mail.
-fn mail_left_message(left: &Summary, deliver: i32) -> String {
+fn mail_left_message(left: &Summary, delivery_node_count: i32) -> String {
     let (messages, held) = (left.messages, left.held);
-    let senders = match deliver {
+    let senders = match delivery_node_count {
         0 => "no delivery node sends them".to_owned(),
         nodes => format!("{nodes} delivery nodes send them"),
     };
@@ -302,7 +306,11 @@ fn mail_left_message(left: &Summary, deliver: i32) -> String {
     )
 }
 
-async fn write(context: &Context, pool: &QueuePool, finalizers: &[String]) -> Result<(), Error> {
+async fn write_finalizers(
+    context: &Context,
+    pool: &QueuePool,
+    finalizers: &[String],
+) -> Result<(), Error> {
     let (namespace, name) = crate::namespace_and_name(pool)?;
     // Include the version that was read, so that another controller's finalizer is not lost.
     let version = pool.resource_version();
@@ -314,7 +322,7 @@ async fn write(context: &Context, pool: &QueuePool, finalizers: &[String]) -> Re
     {
         Ok(_) => Ok(()),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::NotYet(
+        Err(kube::Error::Api(status)) if status.code == 409 => Err(Error::DependencyPending(
             "somebody else wrote the QueuePool meanwhile".into(),
         )),
         Err(error) => Err(error.into()),
@@ -325,12 +333,12 @@ async fn write(context: &Context, pool: &QueuePool, finalizers: &[String]) -> Re
 mod tests {
     use super::*;
 
-    fn pool(going: bool, finalizers: &[&str]) -> QueuePool {
+    fn pool(is_deleting: bool, finalizers: &[&str]) -> QueuePool {
         let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": "Delete"}});
         let mut pool = QueuePool::new("main", serde_json::from_value(spec).expect("a good spec"));
         pool.metadata.finalizers = Some(finalizers.iter().map(|one| (*one).to_owned()).collect());
         let now = serde_json::from_value(json!("2026-01-01T00:00:00Z")).expect("a time");
-        pool.metadata.deletion_timestamp = going.then_some(now);
+        pool.metadata.deletion_timestamp = is_deleting.then_some(now);
         pool
     }
 
@@ -339,12 +347,15 @@ mod tests {
     #[test]
     fn foreground_deletion_waits_for_the_mail() {
         let other = "example.com/other";
-        let kept = finalizers(&pool(true, &[NAME, FOREGROUND, other]), true);
+        let kept = desired_finalizers(&pool(true, &[NAME, FOREGROUND_FINALIZER, other]), true);
         assert_eq!(kept, [other, NAME]);
         // Once the pool is released, foreground deletion proceeds as requested.
-        let gone = finalizers(&pool(true, &[NAME, FOREGROUND, other]), false);
-        assert_eq!(gone, [FOREGROUND, other]);
-        assert_eq!(finalizers(&pool(false, &[other]), true), [other, NAME]);
+        let gone = desired_finalizers(&pool(true, &[NAME, FOREGROUND_FINALIZER, other]), false);
+        assert_eq!(gone, [FOREGROUND_FINALIZER, other]);
+        assert_eq!(
+            desired_finalizers(&pool(false, &[other]), true),
+            [other, NAME]
+        );
     }
 
     /// Even if another QueuePool exists, the volumes must stay while edges still accept mail into

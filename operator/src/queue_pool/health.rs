@@ -5,33 +5,39 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::ask::{MemberStage, QueueReport};
 use super::build::{self, PoolInputs};
 use super::observe::PoolSnapshot;
 use super::plan::Step;
+use super::query::{MemberStage, QueueReport};
 use crate::conditions::{Conditions, Reason, is_true};
 use crate::names;
-use crate::pool::startup::{self, Obstacle, START_DEADLINE};
+use crate::pool::startup::{self, START_DEADLINE, StartupProblem};
 
 /// Sets `Ready` and `Degraded`, and explains pods that cannot start. `QuorumHealthy`, `Progressing`
 /// and `ScaleBlocked` must be set already.
-pub fn readiness(
-    parts: &PoolInputs<'_>,
-    seen: &PoolSnapshot,
+pub fn set_readiness(
+    inputs: &PoolInputs<'_>,
+    snapshot: &PoolSnapshot,
     step: &Step,
     window_closed: Option<String>,
     conditions: &mut Conditions<'_>,
 ) {
-    let spec = &parts.pool.spec;
-    let before = parts.pool.status.clone().unwrap_or_default();
-    let queue = seen.observed.queue.clone().unwrap_or_default();
-    let pod = |node: &u64| seen.observed.pods.get(node).filter(|pod| !pod.terminating);
+    let spec = &inputs.pool.spec;
+    let before = inputs.pool.status.clone().unwrap_or_default();
+    let queue = snapshot.observed.queue.clone().unwrap_or_default();
+    let pod = |node: &u64| {
+        snapshot
+            .observed
+            .pods
+            .get(node)
+            .filter(|pod| !pod.terminating)
+    };
     let pods: Vec<_> = if queue.members.is_empty() {
-        seen.observed.pods.keys().filter_map(pod).collect()
+        snapshot.observed.pods.keys().filter_map(pod).collect()
     } else {
         queue.members.keys().filter_map(pod).collect()
     };
-    let hash = build::hash(parts);
+    let hash = build::template_hash(inputs);
     let ready = pods.iter().filter(|pod| pod.ready).count();
     let updated = pods.iter().filter(|pod| pod.hash == hash).count();
     let desired = usize::try_from(spec.replicas).unwrap_or_default();
@@ -45,13 +51,13 @@ pub fn readiness(
         .filter(|node| pod(node).is_none_or(|pod| !pod.ready))
         .collect();
     let now = conditions.now();
-    let healthy = conditions.is("QuorumHealthy")
+    let healthy = conditions.is_true("QuorumHealthy")
         && missing.len() <= 1
         && missing
             .iter()
-            .all(|node| is_restarting(seen, step, *node, now));
+            .all(|node| is_restarting(snapshot, step, *node, now));
     let complete = [queue.members.len(), ready, updated] == [desired; 3]
-        && seen.losing_their_claims().is_empty()
+        && snapshot.nodes_with_deleting_claims().is_empty()
         && usize::try_from(spec.replication_factor) == Ok(queue.replication_factor)
         // A change is complete when its replicas are in place. Lag or rebalancing after that is
         // normal operation.
@@ -71,7 +77,7 @@ pub fn readiness(
     }
     let was_stalled = is_true(&before.conditions, "Stalled");
     // An outdated pod is about to be replaced, which may fix it.
-    let stuck = seen.pods.iter().find(|&(node, found)| {
+    let stuck = snapshot.pods.iter().find(|&(node, found)| {
         pod(node).is_some_and(|pod| pod.hash == hash) && cannot_start(found, was_stalled, now)
     });
     if let Some((node, _)) = stuck {
@@ -83,26 +89,27 @@ pub fn readiness(
             conditions.set(type_, false, Reason::RolloutStalled, &text);
         }
     }
-    let obstacles = seen.pods.iter().filter_map(|(node, found)| {
+    let obstacles = snapshot.pods.iter().filter_map(|(node, found)| {
         let outdated = pod(node).is_none_or(|pod| pod.hash != hash);
-        Some(Obstacle::diagnose(found, seen.claims.get(node), now)?.outdated_if(outdated))
+        Some(StartupProblem::diagnose(found, snapshot.claims.get(node), now)?.outdated_if(outdated))
     });
     let stalled = startup::report(obstacles.collect(), conditions);
-    if let Some((reason, text)) = stalled.filter(|_| !conditions.is("ScaleBlocked")) {
+    if let Some((reason, text)) = stalled.filter(|_| !conditions.is_true("ScaleBlocked")) {
         conditions.set("ScaleBlocked", true, reason, text);
     }
 }
 
-/// Sets `Degraded` while the claim of a member is being deleted. Call it after the summary.
+/// Sets `Degraded` while the volume claim of a queue member is being deleted. Call it after
+/// `summarize`, which also sets that condition.
 pub fn report_deleted_claims(
-    parts: &PoolInputs<'_>,
-    seen: &PoolSnapshot,
+    inputs: &PoolInputs<'_>,
+    snapshot: &PoolSnapshot,
     conditions: &mut Conditions<'_>,
 ) {
-    let claims: Vec<String> = seen
-        .losing_their_claims()
+    let claims: Vec<String> = snapshot
+        .nodes_with_deleting_claims()
         .into_iter()
-        .map(|node| names::queue_claim(&parts.name.pool, node))
+        .map(|node| names::queue_claim(&inputs.pool_name.pool, node))
         .collect();
     if claims.is_empty() {
         return;
@@ -117,12 +124,12 @@ pub fn report_deleted_claims(
 }
 
 /// Returns whether a node's pod is being replaced, on schedule and without crashing.
-fn is_restarting(seen: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) -> bool {
-    match seen.observed.pods.get(&node) {
+fn is_restarting(snapshot: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) -> bool {
+    match snapshot.observed.pods.get(&node) {
         None => *step == Step::CreatePod { node },
         Some(pod) if pod.terminating => !pod.overdue,
         Some(pod) if pod.replace_in_ms.is_some() => false,
-        Some(_) => seen.pods.get(&node).is_some_and(|pod| {
+        Some(_) => snapshot.pods.get(&node).is_some_and(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|time| now.duration_since(time.0) <= START_DEADLINE)
                 && containers(pod).all(|one| one.restart_count == 0)
@@ -153,25 +160,26 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
         .flat_map(|status| status.container_statuses.iter().flatten())
 }
 
-/// Sets `CopiesSpread`, unless the voters of a group or the machine of a voter are unknown.
-pub fn report_spread(answer: &QueueReport, conditions: &mut Conditions<'_>) {
+/// Sets `CopiesSpread`, which tells whether each shard's replicas are on different machines. Does
+/// nothing if a Raft group's voters or a voter's machine are unknown.
+pub fn report_spread(report: &QueueReport, conditions: &mut Conditions<'_>) {
     let machine = |id: &u64| {
-        answer
+        report
             .nodes
             .get(id)
             .map_or("", |node| node.machine.as_str())
     };
     let unknown = |ids: &Vec<u64>| ids.is_empty() || ids.iter().any(|id| machine(id).is_empty());
-    let Some(overview) = answer
+    let Some(overview) = report
         .overview
-        .filter(|_| !answer.voters.iter().any(unknown))
+        .filter(|_| !report.voters.iter().any(unknown))
     else {
         return;
     };
     let shares =
         |ids: &&Vec<u64>| ids.iter().map(machine).collect::<BTreeSet<_>>().len() < ids.len();
-    let shared = answer.voters.iter().filter(shares).count();
-    let hosts = answer
+    let shared = report.voters.iter().filter(shares).count();
+    let hosts = report
         .nodes
         .values()
         .filter(|node| node.stage != MemberStage::Leaving && !node.machine.is_empty());

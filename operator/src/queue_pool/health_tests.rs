@@ -1,4 +1,4 @@
-//! When a queue pool is ready, and when its copies count as spread.
+//! Tests when a queue pool is ready, and when its replicas count as spread across machines.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::conditions::find;
-use crate::pool::startup::tests::{UNBOUND, pending};
-use crate::queue_pool::ask::{Node, Overview};
+use crate::pool::startup::tests::{UNBOUND_CLAIM_MESSAGE, pending_pod};
 use crate::queue_pool::build::tests::with_inputs;
-use crate::queue_pool::plan::{Member, Observed, Pod, Queue};
+use crate::queue_pool::plan::{Member, ObservedState, Pod, Queue};
+use crate::queue_pool::query::{Node, Overview};
 
 fn reason(conditions: Conditions<'_>, type_: &str) -> String {
     let all = conditions.finish(&[type_]);
@@ -19,14 +19,20 @@ fn reason(conditions: Conditions<'_>, type_: &str) -> String {
 
 /// Returns the reason of `Ready` for three healthy nodes, after a change to the first pod or to the
 /// queue.
-fn ready_after(closed: bool, change: fn(&mut Pod, &mut Queue)) -> String {
-    ready_with(closed, json!({}), 0, change)
+fn ready_reason_after(closed: bool, change: fn(&mut Pod, &mut Queue)) -> String {
+    ready_reason_with_pod(closed, json!({}), 0, change)
 }
 
-/// Like `ready_after`, but at the given second and with `first` as the first pod's API object.
-fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut Queue)) -> String {
+/// Like `ready_reason_after`, but at the given second and with `first` as the first pod's API
+/// object.
+fn ready_reason_with_pod(
+    closed: bool,
+    first: Value,
+    second: i64,
+    change: fn(&mut Pod, &mut Queue),
+) -> String {
     let pod = Pod {
-        hash: with_inputs(build::hash),
+        hash: with_inputs(build::template_hash),
         running: true,
         ready: true,
         terminating: false,
@@ -41,21 +47,21 @@ fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut
         ..Queue::default()
     };
     change(pods.get_mut(&1).unwrap(), &mut queue);
-    let seen = PoolSnapshot {
-        observed: Observed {
+    let snapshot = PoolSnapshot {
+        observed: ObservedState {
             pods,
             queue: Some(queue),
-            ..Observed::default()
+            ..ObservedState::default()
         },
         cluster_id: None,
         pods: BTreeMap::from([(1, serde_json::from_value(first).unwrap())]),
         claims: BTreeMap::new(),
-        answer: None,
+        queue_report: None,
     };
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(second).unwrap());
     conditions.set("QuorumHealthy", true, Reason::EveryGroupHasALeader, "");
     let closed = closed.then(String::new);
-    with_inputs(|parts| readiness(parts, &seen, &Step::Done, closed, &mut conditions));
+    with_inputs(|inputs| set_readiness(inputs, &snapshot, &Step::Done, closed, &mut conditions));
     reason(conditions, "Ready")
 }
 
@@ -76,9 +82,9 @@ fn restart_crash_and_failed_start_are_distinguished() {
                 "restartCount": restarts, "state": {(state): {}},
             }],
         }});
-        let found = ready_with(false, first.clone(), second, |pod, _| pod.ready = false);
+        let found = ready_reason_with_pod(false, first.clone(), second, |pod, _| pod.ready = false);
         assert_eq!(found, expected, "{state} {restarts} {second}");
-        let reverted = ready_with(false, first, second, |pod, _| {
+        let reverted = ready_reason_with_pod(false, first, second, |pod, _| {
             pod.ready = false;
             pod.hash.clear();
         });
@@ -88,33 +94,36 @@ fn restart_crash_and_failed_start_are_distinguished() {
 
 #[test]
 fn a_pool_is_ready_only_when_every_node_runs_what_is_declared() {
-    assert_eq!(ready_after(true, |_, _| {}), "AsDeclared");
-    assert_eq!(ready_after(false, |pod, _| pod.hash.clear()), "Working");
+    assert_eq!(ready_reason_after(true, |_, _| {}), "AsDeclared");
     assert_eq!(
-        ready_after(true, |pod, _| pod.hash.clear()),
-        "OutsideMaintenanceWindow"
-    );
-    assert_eq!(
-        ready_after(false, |pod, _| pod.terminating = true),
+        ready_reason_after(false, |pod, _| pod.hash.clear()),
         "Working"
     );
     assert_eq!(
-        ready_after(false, |pod, _| (pod.terminating, pod.overdue) =
+        ready_reason_after(true, |pod, _| pod.hash.clear()),
+        "OutsideMaintenanceWindow"
+    );
+    assert_eq!(
+        ready_reason_after(false, |pod, _| pod.terminating = true),
+        "Working"
+    );
+    assert_eq!(
+        ready_reason_after(false, |pod, _| (pod.terminating, pod.overdue) =
             (true, true)),
         "PodsNotReady"
     );
     assert_eq!(
-        ready_after(false, |_, queue| queue.replication_factor = 1),
+        ready_reason_after(false, |_, queue| queue.replication_factor = 1),
         "Working"
     );
     assert_eq!(
-        ready_after(false, |_, queue| queue.settled = false),
+        ready_reason_after(false, |_, queue| queue.settled = false),
         "Working"
     );
 }
 
 #[test]
-fn too_few_machines_are_told_apart_from_copies_that_have_yet_to_move() {
+fn too_few_machines_is_distinguished_from_pending_replica_moves() {
     for (machines, expected) in [
         (["a", "b", "c", "a"], "AsDeclared"),
         (["a", "a", "b", "c"], "MachineShared"),
@@ -141,9 +150,9 @@ fn too_few_machines_are_told_apart_from_copies_that_have_yet_to_move() {
 }
 
 /// Returns an unresponsive queue whose node 1 has this pod and claim.
-fn only_node(pod: Value, claim: Value) -> PoolSnapshot {
+fn single_node_snapshot(pod: Value, claim: Value) -> PoolSnapshot {
     let planned = Pod {
-        hash: with_inputs(build::hash),
+        hash: with_inputs(build::template_hash),
         running: false,
         ready: false,
         terminating: false,
@@ -151,50 +160,50 @@ fn only_node(pod: Value, claim: Value) -> PoolSnapshot {
         replace_in_ms: None,
     };
     PoolSnapshot {
-        observed: Observed {
+        observed: ObservedState {
             pods: BTreeMap::from([(1, planned)]),
-            ..Observed::default()
+            ..ObservedState::default()
         },
         cluster_id: None,
         pods: BTreeMap::from([(1, serde_json::from_value(pod).unwrap())]),
         claims: BTreeMap::from([(1, serde_json::from_value(claim).unwrap())]),
-        answer: None,
+        queue_report: None,
     }
 }
 
 #[test]
 fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
-    let degraded = |seen: &PoolSnapshot| {
+    let degraded = |snapshot: &PoolSnapshot| {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        with_inputs(|parts| report_deleted_claims(parts, seen, &mut conditions));
+        with_inputs(|inputs| report_deleted_claims(inputs, snapshot, &mut conditions));
         conditions.finish(&[]).pop()
     };
-    assert_eq!(degraded(&only_node(json!({}), json!({}))), None);
+    assert_eq!(degraded(&single_node_snapshot(json!({}), json!({}))), None);
     let deleted = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
-    let mut seen = only_node(json!({}), deleted);
-    let condition = degraded(&seen).unwrap();
+    let mut snapshot = single_node_snapshot(json!({}), deleted);
+    let condition = degraded(&snapshot).unwrap();
     assert_eq!(
         (&*condition.type_, &*condition.reason),
         ("Degraded", "ClaimBeingDeleted")
     );
     assert!(condition.message.contains("data-main-queue-1"));
-    // The node has left the queue.
-    seen.observed.queue = Some(Queue::default());
-    assert_eq!(degraded(&seen), None);
+    // Once the node has left the queue, deleting its claim no longer degrades the pool.
+    snapshot.observed.queue = Some(Queue::default());
+    assert_eq!(degraded(&snapshot), None);
 }
 
 #[test]
 fn a_queue_without_a_default_storage_class_is_stalled_and_names_the_remedy() {
-    let seen = only_node(
-        pending(UNBOUND),
+    let snapshot = single_node_snapshot(
+        pending_pod(UNBOUND_CLAIM_MESSAGE),
         json!({"metadata": {"name": "data-main-queue-1"}}),
     );
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(300).unwrap());
     let step = Step::Wait("the queue does not answer yet".into());
-    with_inputs(|parts| readiness(parts, &seen, &step, None, &mut conditions));
+    with_inputs(|inputs| set_readiness(inputs, &snapshot, &step, None, &mut conditions));
     conditions.summarize();
-    assert!(conditions.is("Stalled") && conditions.is("ScaleBlocked"));
-    assert!(conditions.is_not("Progressing") && conditions.is_not("Reconciling"));
+    assert!(conditions.is_true("Stalled") && conditions.is_true("ScaleBlocked"));
+    assert!(conditions.is_false("Progressing") && conditions.is_false("Reconciling"));
     for condition in conditions.finish(&[]) {
         assert_eq!(condition.reason, "VolumeNotBound", "{condition:?}");
         let text = condition.message;

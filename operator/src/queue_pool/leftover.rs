@@ -29,7 +29,7 @@ use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::names::{self, Component, PoolName};
-use crate::pool::build::queue_of;
+use crate::pool::build::queue_address;
 use crate::pool::renew_leaf;
 use crate::{lookup, pki};
 
@@ -37,18 +37,18 @@ use crate::{lookup, pki};
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an orphaned CA and trust bundle are kept. Reapplying or restoring a relay takes some
 /// time.
-const TRUST_GRACE: Duration = Duration::from_secs(30);
+const ORPHANED_CA_GRACE: Duration = Duration::from_secs(30);
 /// How long a deleted DeliveryPool's nodes keep running alongside another pool. If that pool and
-/// the queue are deleted too, each pool's nodes are needed for its own classes.
-const OVERLAP: Duration = Duration::from_secs(300);
+/// the queue are deleted too, each pool's nodes are needed for its own mail classes.
+const ORPHAN_OVERLAP: Duration = Duration::from_secs(300);
 /// Maximum length of a pool name from [`extra_pool`], which appears in pod names and labels.
 const EXTRA_POOL_NAME_MAX: usize = 40;
 
 /// When each orphaned object was first seen, by namespace and name.
 #[derive(Debug, Default)]
-pub struct Leftovers(Mutex<HashMap<String, Instant>>);
+pub struct OrphanTracker(Mutex<HashMap<String, Instant>>);
 
-impl Leftovers {
+impl OrphanTracker {
     /// Returns the time since the object was first seen, and whether this is the first time.
     fn age(&self, key: &str) -> (Duration, bool) {
         let mut all = self.0.lock();
@@ -71,12 +71,12 @@ pub async fn must_drain_queue(
     namespace: &str,
     cluster: &str,
 ) -> Result<bool, Error> {
-    let pools = queues(context, namespace, cluster).await?;
+    let pools = list_queue_pools(context, namespace, cluster).await?;
     Ok(pools.iter().any(would_lose_mail))
 }
 
 /// Returns a cluster's queue pools, with those being deleted last.
-pub async fn queues(
+pub async fn list_queue_pools(
     context: &Context,
     namespace: &str,
     cluster: &str,
@@ -100,12 +100,12 @@ pub fn assign_queues(
     component: Component,
     queues: Vec<QueuePool>,
 ) -> (Option<QueuePool>, Vec<QueuePool>) {
-    let goes = |queue: &QueuePool| queue.metadata.deletion_timestamp.is_some();
+    let is_deleting = |queue: &QueuePool| queue.metadata.deletion_timestamp.is_some();
     let stays = |queue: &QueuePool| {
-        component == Component::Delivery && goes(queue) && would_lose_mail(queue)
+        component == Component::Delivery && is_deleting(queue) && would_lose_mail(queue)
     };
     let (full, mut rest): (Vec<_>, Vec<_>) = queues.into_iter().partition(stays);
-    rest.retain(|queue| !goes(queue) || component == Component::Delivery && full.is_empty());
+    rest.retain(|queue| !is_deleting(queue) || component == Component::Delivery && full.is_empty());
     let mut all = full.into_iter().chain(rest.into_iter().next());
     (all.next(), all.collect())
 }
@@ -138,7 +138,7 @@ pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
             namespace: cluster.metadata.namespace.clone(),
             ..ObjectMeta::default()
         },
-        // Nobody could unpause a deleted cluster.
+        // Store the cluster as not paused, because nobody could unpause it after its deletion.
         spec: RelayClusterSpec {
             paused: false,
             ..cluster.spec.clone()
@@ -174,14 +174,15 @@ struct OrphanFacts {
     /// Whether the queue is being deleted.
     queue_deleting: bool,
     /// Whether another DeliveryPool exists.
-    others: bool,
+    has_other_pool: bool,
     /// How long the nodes have been without a DeliveryPool.
     age: Duration,
 }
 
 /// Returns whether nodes without a DeliveryPool keep running.
 fn should_keep_nodes(facts: OrphanFacts) -> bool {
-    facts.loses_mail && (facts.queue_deleting || !facts.others || facts.age < OVERLAP)
+    facts.loses_mail
+        && (facts.queue_deleting || !facts.has_other_pool || facts.age < ORPHAN_OVERLAP)
 }
 
 /// Periodically handles orphaned objects until `stop` is cancelled. `files` is the API for listing
@@ -224,14 +225,14 @@ async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
             pool: labels.get(names::POOL).cloned().unwrap_or_default(),
             component: Component::Delivery,
         };
-        let looked = if file.annotations().contains_key(names::LAST_DECLARED) {
+        let result = if file.annotations().contains_key(names::LAST_DECLARED) {
             reconcile_orphaned_trust(context, &name).await
-        } else if file.name_any() == name.object() {
+        } else if file.name_any() == name.object_name() {
             reconcile_orphaned_nodes(context, &name).await
         } else {
             continue;
         };
-        outcome = looked.and(outcome);
+        outcome = result.and(outcome);
     }
     outcome
 }
@@ -239,31 +240,31 @@ async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
 /// Keeps or removes ownerless delivery nodes whose DeliveryPool was deleted, and renews their
 /// certificates while they run.
 async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
-    let key = format!("{}/{}", name.namespace, name.object());
+    let key = format!("{}/{}", name.namespace, name.object_name());
     let pools: Api<DeliveryPool> = Api::namespaced(context.client.clone(), &name.namespace);
     let mut pools = pools.list(&ListParams::default()).await?.items;
     pools.retain(|pool| pool.metadata.deletion_timestamp.is_none());
     let names: BTreeSet<String> = pools.iter().map(ResourceExt::name_any).collect();
     let is_declared = names.contains(&name.pool);
     if is_declared {
-        context.cache::<Leftovers>().forget(&key);
+        context.cache::<OrphanTracker>().forget(&key);
     } else {
-        let queues = queues(context, &name.namespace, &name.cluster).await?;
+        let queues = list_queue_pools(context, &name.namespace, &name.cluster).await?;
         let queue = queues.iter().find(|queue| would_lose_mail(queue));
-        let (age, is_new) = context.cache::<Leftovers>().age(&key);
+        let (age, is_new) = context.cache::<OrphanTracker>().age(&key);
         let facts = OrphanFacts {
             loses_mail: queue.is_some(),
             queue_deleting: queues
                 .iter()
                 .any(|queue| would_lose_mail(queue) && queue.metadata.deletion_timestamp.is_some()),
-            others: pools
+            has_other_pool: pools
                 .iter()
                 .any(|pool| pool.spec.cluster_ref.name == name.cluster),
             age,
         };
         if !should_keep_nodes(facts) {
             delete_delivery_nodes(context, name).await?;
-            context.cache::<Leftovers>().forget(&key);
+            context.cache::<OrphanTracker>().forget(&key);
             return Ok(());
         }
         let is_beside = pools.iter().any(|pool| {
@@ -275,7 +276,7 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
                 "the DeliveryPool {} was deleted, and its nodes go on: the volumes of this queue would go with mail in them",
                 name.pool
             );
-            context.info(queue, "DeliveryGoesOn", text).await;
+            context.publish_info(queue, "DeliveryGoesOn", text).await;
         }
     }
     // While the cluster exists, a declared pool is handled by its own controller.
@@ -301,10 +302,10 @@ async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<
     if clusters.get_opt(cluster).await?.is_some()
         || must_drain_queue(context, namespace, cluster).await?
     {
-        context.cache::<Leftovers>().forget(&key);
+        context.cache::<OrphanTracker>().forget(&key);
         return Ok(());
     }
-    if context.cache::<Leftovers>().age(&key).0 < TRUST_GRACE {
+    if context.cache::<OrphanTracker>().age(&key).0 < ORPHANED_CA_GRACE {
         return Ok(());
     }
     let last = last_declared_cluster(context, name).await?;
@@ -315,12 +316,12 @@ async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<
     }
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     delete_own(&bundles, &names::ca_bundle(cluster)).await?;
-    context.cache::<Leftovers>().forget(&key);
+    context.cache::<OrphanTracker>().forget(&key);
     Ok(())
 }
 
 /// Returns the number of delivery nodes for a queue, as declared by their Deployments.
-pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, Error> {
+pub async fn count_delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, Error> {
     let of = PoolName {
         component: Component::Delivery,
         ..name.clone()
@@ -330,8 +331,8 @@ pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, E
     let found = deployments.list(&selected).await?.items;
     let queue = names::queue_service(&name.pool, &name.namespace);
     let specs = found.iter().filter_map(|one| one.spec.as_ref());
-    let its =
-        specs.filter(|spec| spec.template.spec.as_ref().and_then(queue_of) == Some(queue.as_str()));
+    let its = specs
+        .filter(|spec| spec.template.spec.as_ref().and_then(queue_address) == Some(queue.as_str()));
     Ok(its.map(|spec| spec.replicas.unwrap_or(1)).sum())
 }
 
@@ -339,7 +340,7 @@ pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, E
 /// are found through it.
 async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
     let (client, namespace) = (&context.client, &name.namespace);
-    let object = name.object();
+    let object = name.object_name();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), namespace);
     delete_own(&deployments, &object).await?;
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), namespace);
@@ -369,23 +370,23 @@ mod tests {
         let facts = OrphanFacts {
             loses_mail: true,
             queue_deleting: false,
-            others: false,
-            age: OVERLAP * 10,
+            has_other_pool: false,
+            age: ORPHAN_OVERLAP * 10,
         };
         assert!(should_keep_nodes(facts), "the queue may be deleted next");
         assert!(should_keep_nodes(OrphanFacts {
             queue_deleting: true,
-            others: true,
+            has_other_pool: true,
             ..facts
         }));
         let replaced = OrphanFacts {
-            others: true,
+            has_other_pool: true,
             ..facts
         };
         assert!(!should_keep_nodes(replaced), "another pool delivers");
         assert!(
             should_keep_nodes(OrphanFacts {
-                age: OVERLAP / 2,
+                age: ORPHAN_OVERLAP / 2,
                 ..replaced
             }),
             "which may go next"
@@ -400,15 +401,15 @@ mod tests {
         );
     }
 
-    /// If all delivery nodes moved to the next queue, the first would never drain and never be
-    /// deleted.
+    /// Delivery nodes must stay with a queue that is being deleted. If they all moved to the next
+    /// queue, it would never drain and never be deleted.
     #[test]
     fn delivery_nodes_drain_a_queue_being_deleted() {
-        let queue = |name: &str, when: &str, goes: bool| {
+        let queue = |name: &str, when: &str, is_deleting: bool| {
             let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": when}});
             let mut pool = QueuePool::new(name, serde_json::from_value(spec).expect("good"));
             let now = serde_json::from_value(json!("2026-01-01T00:00:00Z")).expect("a time");
-            pool.metadata.deletion_timestamp = goes.then_some(now);
+            pool.metadata.deletion_timestamp = is_deleting.then_some(now);
             pool
         };
         let shared = |component, queues: &[&QueuePool]| {
@@ -418,18 +419,19 @@ mod tests {
             let others = others.iter().map(ResourceExt::name_any);
             (own, others.collect::<Vec<_>>().join(" "))
         };
-        let said = |own: &str, others: &str| (own.to_owned(), others.to_owned());
+        let pair = |own: &str, others: &str| (own.to_owned(), others.to_owned());
         let (edge, delivery) = (Component::Edge, Component::Delivery);
-        // Queues being deleted come last.
+        // Pass the queues in their listing order, with those being deleted last.
         let (next, first) = (queue("b", "Retain", false), queue("a", "Delete", true));
-        assert_eq!(shared(delivery, &[&next, &first]), said("a", "b"));
-        assert_eq!(shared(edge, &[&next, &first]), said("b", ""));
-        assert_eq!(shared(delivery, &[&first]), said("a", ""));
-        assert_eq!(shared(edge, &[&first]), said("", ""));
-        // This queue's volumes are retained.
+        assert_eq!(shared(delivery, &[&next, &first]), pair("a", "b"));
+        assert_eq!(shared(edge, &[&next, &first]), pair("b", ""));
+        assert_eq!(shared(delivery, &[&first]), pair("a", ""));
+        assert_eq!(shared(edge, &[&first]), pair("", ""));
+        // A deleted queue whose volumes are retained needs no draining, so delivery nodes move to
+        // the next queue.
         let kept = queue("a", "Retain", true);
-        assert_eq!(shared(delivery, &[&next, &kept]), said("b", ""));
-        assert_eq!(shared(delivery, &[&next]), said("b", ""));
+        assert_eq!(shared(delivery, &[&next, &kept]), pair("b", ""));
+        assert_eq!(shared(delivery, &[&next]), pair("b", ""));
 
         let own = PoolName {
             namespace: "mail".into(),
@@ -437,8 +439,8 @@ mod tests {
             pool: "out".into(),
             component: delivery,
         };
-        assert_eq!(extra_pool(&own, "b").object(), "out-to-b-delivery");
-        // Labels have at most 63 characters.
+        assert_eq!(extra_pool(&own, "b").object_name(), "out-to-b-delivery");
+        // A long extra pool name must still fit in a label, which has at most 63 characters.
         assert!(extra_pool(&own, &"b".repeat(60)).pool.len() < 63);
     }
 

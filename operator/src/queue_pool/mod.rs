@@ -1,14 +1,14 @@
 //! QueuePool: the operator's own pods and volume claims, one change at a time.
 //!
 //! ```text
-//! ask.rs      asks the queue how it is
+//! query.rs      asks the queue how it is
 //! observe.rs  claims, pods, and what the queue says of itself
 //! plan.rs     one step from what is declared and what was seen; pure; state.rs: these
 //! finalizer.rs  keeps a pool whose volumes with mail would go
 //! leftover.rs   keeps what that pool's mail needs
 //! expiry.rs     keeps that mail from expiring
-//! ended.rs    pods that ended for good, and why
-//! act.rs      does that step
+//! termination.rs    pods that ended for good, and why
+//! execute.rs      does that step
 //! rehearse.rs  asks whether a pod could be made anew before it is deleted
 //! build.rs    the objects; pure
 //! status.rs   what people are told; health.rs: whether it is ready, and its copies are spread
@@ -32,33 +32,33 @@ use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::names::{self, PoolName};
-use crate::pool::maintenance::Schedule;
-use crate::pool::refusal::Refusal;
+use crate::pool::maintenance::MaintenanceSchedule;
+use crate::pool::rejection::ApiRejection;
 use crate::pool::{image_of, list_in_cluster};
 use crate::ssa::{self, Controller};
 use crate::{lookup, namespace_and_name, network, pki};
 
-mod act;
-mod ask;
 mod build;
 mod dry_run;
-mod ended;
+mod execute;
 mod expiry;
 mod finalizer;
 mod health;
 pub mod leftover;
 mod observe;
 mod plan;
+mod query;
 mod state;
 mod status;
+mod termination;
 
-use ended::Terminations;
 pub use observe::is_ready;
+use termination::Terminations;
 
 use build::PoolInputs;
 use finalizer::DeletionState;
 use observe::PoolSnapshot;
-use plan::{Desired, Step};
+use plan::{DesiredState, Step};
 
 /// Poll interval while a change is in progress. The queue cannot be watched.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,42 +69,47 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Reconciles one QueuePool by a single step.
 pub async fn reconcile(pool: Arc<QueuePool>, context: Arc<Context>) -> Result<Action, Error> {
-    let mut held = None;
-    let outcome = reconcile_once(&pool, &context, &mut held).await;
+    let mut deletion_blocker = None;
+    let outcome = reconcile_once(&pool, &context, &mut deletion_blocker).await;
     let Err(error) = &outcome else {
         return outcome;
     };
     // Report API server rejections that occur before the queue is queried.
-    let refusal = Refusal::from_error(error);
+    let refusal = ApiRejection::from_error(error);
     if let Some(refusal) = &refusal {
-        refusal.warn(&context, &*pool, before(&pool)).await;
+        refusal
+            .warn(&context, &*pool, current_conditions(&pool))
+            .await;
     }
     // For `Error::Refused`, the status has already been written.
     let status_written = matches!(error, Error::Refused(_));
-    if refusal.is_some() || held.is_some() && !status_written {
+    if refusal.is_some() || deletion_blocker.is_some() && !status_written {
         let (namespace, _) = namespace_and_name(&*pool)?;
         let name = build::name(&pool, namespace);
         let refused = refusal.map(|refusal| (refusal.reason, refusal.text));
         // The original error is more useful than a failure to report it.
-        drop(status::write_blocked(&context, &pool, &name, refused, held.as_deref()).await);
+        drop(
+            status::write_blocked(&context, &pool, &name, refused, deletion_blocker.as_deref())
+                .await,
+        );
     }
     outcome
 }
 
 /// Returns the pool's current conditions.
-fn before(pool: &QueuePool) -> &[Condition] {
+fn current_conditions(pool: &QueuePool) -> &[Condition] {
     match &pool.status {
         Some(status) => &status.conditions,
         None => &[],
     }
 }
 
-/// Runs one reconcile. Sets `held` to the reason that blocks the pool's deletion, even if a later
-/// step fails.
+/// Runs one reconcile of a QueuePool. The output parameter receives the reason that blocks the
+/// pool's deletion, even if a later step fails.
 async fn reconcile_once(
     pool: &QueuePool,
     context: &Context,
-    held: &mut Option<String>,
+    deletion_blocker: &mut Option<String>,
 ) -> Result<Action, Error> {
     let (namespace, own) = namespace_and_name(pool)?;
     let state = finalizer::reconcile_finalizer(context, pool).await?;
@@ -116,20 +121,30 @@ async fn reconcile_once(
         DeletionState::By(_) => finalizer::advance_deletion(context, pool, &name).await?,
         other => other,
     };
-    *held = match state {
+    *deletion_blocker = match state {
         DeletionState::Released => return Ok(Action::await_change()),
         DeletionState::NotDeleting => None,
         DeletionState::By(text) => Some(text),
     };
-    let held = held.clone();
+    let deletion_blocker = deletion_blocker.clone();
     let refuse = async |reason: Reason, text: String| {
-        let text = [Some(text), held.clone()].into_iter().flatten();
+        let text = [Some(text), deletion_blocker.clone()].into_iter().flatten();
         let text = text.collect::<Vec<_>>().join("; ");
-        status::write_blocked(context, pool, &name, Some((reason, text)), held.as_deref()).await
+        status::write_blocked(
+            context,
+            pool,
+            &name,
+            Some((reason, text)),
+            deletion_blocker.as_deref(),
+        )
+        .await
     };
     let cluster = match lookup::cluster(&context.client, namespace, &name.cluster).await? {
-        // The queue's nodes are needed until its mail is delivered.
-        None if held.is_some() => leftover::last_declared_cluster(context, &name).await?,
+        // The cluster is gone but the queue must still drain, so keep its nodes running with the
+        // last declared cluster spec.
+        None if deletion_blocker.is_some() => {
+            leftover::last_declared_cluster(context, &name).await?
+        }
         found => found,
     };
     let Some(cluster) = cluster else {
@@ -145,7 +160,7 @@ async fn reconcile_once(
     .await?;
     let first = all.first().and_then(|pool| pool.metadata.name.as_deref());
     // A pool that is being deleted must finish draining even if the cluster has a newer one.
-    if let Some(first) = first.filter(|first| *first != own && held.is_none()) {
+    if let Some(first) = first.filter(|first| *first != own && deletion_blocker.is_none()) {
         let text = format!(
             "the RelayCluster {} has the QueuePool {first}, which is older: a cluster has one",
             name.cluster
@@ -159,22 +174,22 @@ async fn reconcile_once(
         return refuse(Reason::Paused, text).await;
     }
     let Some(ca) = pki::find_ca(&context.client, namespace, &name.cluster).await? else {
-        return Err(Error::NotYet(format!(
+        return Err(Error::DependencyPending(format!(
             "the CA of {} is not there yet",
             name.cluster
         )));
     };
-    plan_and_execute(context, pool, &cluster, &name, &ca, held).await
+    plan_and_execute(context, pool, &cluster, &name, &ca, deletion_blocker).await
 }
 
 /// Returns the hash that a pool's pods have when they use the declared image, pull secrets and
 /// template.
 pub fn declared_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> String {
     // The hash covers neither the namespace nor the id of the queue.
-    build::hash(&PoolInputs {
+    build::template_hash(&PoolInputs {
         pool,
         cluster,
-        name: &build::name(pool, ""),
+        pool_name: &build::name(pool, ""),
         image,
         cluster_id: "",
     })
@@ -199,48 +214,48 @@ async fn renew_while_paused(
     let Some(ca) = pki::find_ca(&context.client, &name.namespace, &name.cluster).await? else {
         return Ok(());
     };
-    let seen = observe::observe(
+    let snapshot = observe::observe(
         &context.client,
         name,
         None,
         &context.cache::<Terminations>(),
     )
     .await?;
-    let parts = PoolInputs {
+    let inputs = PoolInputs {
         pool,
         cluster,
-        name,
+        pool_name: name,
         image: &image_of(cluster, &context.node_image),
         // Certificate renewal does not use the queue id.
         cluster_id: "",
     };
-    act::renew_leaves(context, &parts, &seen, &ca)
+    execute::renew_leaves(context, &inputs, &snapshot, &ca)
         .await
         .map(drop)
 }
 
 /// Queries the queue, plans a step, executes it and writes the status, in that order. Quorum health
-/// is reported even if the step is rejected. `held` is the reason that blocks the pool's deletion,
-/// if any.
+/// is reported even if the step is rejected. The last argument is the reason that blocks the pool's
+/// deletion, if any.
 async fn plan_and_execute(
     context: &Context,
     pool: &QueuePool,
     cluster: &RelayCluster,
     name: &PoolName,
     ca: &CertificateAndKey,
-    held: Option<String>,
+    deletion_blocker: Option<String>,
 ) -> Result<Action, Error> {
     let address = names::queue_service(&name.pool, &name.namespace);
-    let queue = context.queue(&name.namespace, &name.cluster, &address, ca)?;
+    let queue = context.queue_client(&name.namespace, &name.cluster, &address, ca)?;
     let admin = queue.admin();
     // Without a running node, the query would only time out.
     let answer = if observe::any_running(&pods(context, pool).await?) {
-        ask::query_queue(&admin).await
+        query::query_queue(&admin).await
     } else {
-        Err(ask::QueryError::NotRunning)
+        Err(query::QueryError::NotRunning)
     };
     let unreachable = answer.as_ref().err().map(ToString::to_string);
-    let seen = observe::observe(
+    let snapshot = observe::observe(
         &context.client,
         name,
         answer.ok(),
@@ -249,47 +264,48 @@ async fn plan_and_execute(
     .await?;
 
     let noted = pool.status.as_ref().and_then(|old| old.cluster_id.clone());
-    let known = seen.cluster_id.clone().or_else(|| noted.clone());
+    let known = snapshot.cluster_id.clone().or_else(|| noted.clone());
     let cluster_id = known.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let parts = PoolInputs {
+    let inputs = PoolInputs {
         pool,
         cluster,
-        name,
+        pool_name: name,
         image: &image_of(cluster, &context.node_image),
         cluster_id: &cluster_id,
     };
-    let window_closed = Schedule::evaluate(cluster, Timestamp::now()).closed;
-    let desired = desired(&parts, &seen, window_closed.is_none());
-    let queue = seen.observed.queue.as_ref();
-    let lost = queue.map(|queue| plan::lost(&desired, &seen.observed, queue));
+    let window_closed = MaintenanceSchedule::evaluate(cluster, Timestamp::now()).closed_reason;
+    let desired = desired_state(&inputs, &snapshot, window_closed.is_none());
+    let queue = snapshot.observed.queue.as_ref();
+    let lost = queue.map(|queue| plan::lost_nodes(&desired, &snapshot.observed, queue));
     // Persist the queue id before creating the first claim, so that it is never generated twice.
     let step = if noted.as_ref() != Some(&cluster_id) {
         Step::Wait("the id of the queue is written down".into())
-    } else if held.is_some() {
-        plan::plan_draining(&seen.observed)
+    } else if deletion_blocker.is_some() {
+        plan::plan_draining(&snapshot.observed)
     } else {
-        plan::plan(&desired, &seen.observed)
+        plan::plan(&desired, &snapshot.observed)
     };
     let mut results = StepResults::default();
-    let outcome = apply_and_execute(context, &parts, &seen, ca, &admin, &step, &mut results).await;
+    let outcome =
+        apply_and_execute(context, &inputs, &snapshot, ca, &admin, &step, &mut results).await;
     let rejected = match outcome {
         Ok(()) => None,
-        Err(error) => Some(Refusal::including_own(&error).ok_or(error)?),
+        Err(error) => Some(ApiRejection::from_api_or_operator_error(&error).ok_or(error)?),
     };
-    let holds = held.is_some();
+    let holds = deletion_blocker.is_some();
     let report = status::ReconcileReport {
         step: &step,
         cert_expiries: &results.cert_expiries,
         lost: &lost.unwrap_or_default(),
         unreachable,
-        refusal: held
+        refusal: deletion_blocker
             .or(results.refusal)
             .or_else(|| results.volume_error.clone()),
         volume_error: results.volume_error,
         window_closed,
         rejected: rejected.as_ref(),
     };
-    status::write(context, &parts, &seen, report).await?;
+    status::write(context, &inputs, &snapshot, report).await?;
     if let Some(rejected) = rejected {
         // The status has been written. Return an error to retry with backoff.
         return Err(Error::Refused(rejected.text));
@@ -302,18 +318,22 @@ async fn plan_and_execute(
 }
 
 /// Builds the desired state for the planner.
-fn desired(parts: &PoolInputs<'_>, seen: &PoolSnapshot, may_restart: bool) -> Desired {
-    let spec = &parts.pool.spec;
+fn desired_state(
+    inputs: &PoolInputs<'_>,
+    snapshot: &PoolSnapshot,
+    may_restart: bool,
+) -> DesiredState {
+    let spec = &inputs.pool.spec;
     let replace_after = u64::try_from(spec.replace_after_seconds).unwrap_or_default();
-    let status = parts.pool.status.as_ref();
-    Desired {
+    let status = inputs.pool.status.as_ref();
+    DesiredState {
         replicas: usize::try_from(spec.replicas).unwrap_or(1),
         replication_factor: usize::try_from(spec.replication_factor).unwrap_or(1),
-        hash: build::hash(parts),
+        template_hash: build::template_hash(inputs),
         bootstrapped: status.is_some_and(|status| !status.members.is_empty()),
         replace_after_ms: (replace_after > 0).then_some(replace_after * 1000),
-        undersized: seen.smaller_than(&spec.storage.size),
-        losing_claims: seen.losing_their_claims(),
+        undersized: snapshot.nodes_with_claim_smaller_than(&spec.storage.size),
+        deleting_claims: snapshot.nodes_with_deleting_claims(),
         may_restart,
     }
 }
@@ -332,42 +352,45 @@ struct StepResults {
 /// Applies the objects that every queue pool has, then executes the step.
 async fn apply_and_execute(
     context: &Context,
-    parts: &PoolInputs<'_>,
-    seen: &PoolSnapshot,
+    inputs: &PoolInputs<'_>,
+    snapshot: &PoolSnapshot,
     ca: &CertificateAndKey,
     admin: &AdminClient,
     step: &Step,
     results: &mut StepResults,
 ) -> Result<(), Error> {
-    let (pool, name) = (parts.pool, parts.name);
-    act::protect_claims(context, parts, seen).await?;
+    let (pool, name) = (inputs.pool, inputs.pool_name);
+    execute::protect_claims(context, inputs, snapshot).await?;
     let services: Api<Service> = Api::namespaced(context.client.clone(), &name.namespace);
     for service in build::services(pool, name) {
         ssa::apply(&services, Controller::QueuePool, &service).await?;
     }
-    let (owners, wanted) = (ssa::owner(pool), parts.cluster.spec.network_policy);
+    let (owners, wanted) = (
+        ssa::owner_references(pool),
+        inputs.cluster.spec.network_policy,
+    );
     network::apply(context, Controller::QueuePool, name, &owners, wanted, &[]).await?;
-    let queue = seen.observed.queue.as_ref();
+    let queue = snapshot.observed.queue.as_ref();
     let members = queue.map_or(0, |queue| queue.members.len());
     let budgets: Api<PodDisruptionBudget> =
         Api::namespaced(context.client.clone(), &name.namespace);
     match build::disruption_budget(pool, name, members) {
         Some(budget) => drop(ssa::apply(&budgets, Controller::QueuePool, &budget).await?),
         // Keep the previous budget while the queue does not respond.
-        None if queue.is_some() => delete_own(&budgets, &name.object()).await?,
+        None if queue.is_some() => delete_own(&budgets, &name.object_name()).await?,
         None => {}
     }
-    results.cert_expiries = act::renew_leaves(context, parts, seen, ca).await?;
-    act::label_members(context, parts, seen).await?;
-    results.volume_error = act::grow_volumes(context, parts, seen).await?;
+    results.cert_expiries = execute::renew_leaves(context, inputs, snapshot, ca).await?;
+    execute::label_members(context, inputs, snapshot).await?;
+    results.volume_error = execute::grow_volumes(context, inputs, snapshot).await?;
     if matches!(step, Step::Done | Step::Wait(_)) {
         return Ok(());
     }
     tracing::info!(pool = name.pool, namespace = name.namespace, ?step, "acts");
-    match act::execute_step(context, parts, seen, ca, admin, step).await {
+    match execute::execute_step(context, inputs, snapshot, ca, admin, step).await {
         Ok(()) => {
             context
-                .info(pool, "Changed", status::describe_step(step))
+                .publish_info(pool, "Changed", status::describe_step(step))
                 .await
         }
         // A rejection is reported in the status rather than as a failure.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ask::{MemberStage, Node, Overview, QueueReport};
-use super::ended::{self, Terminations};
-use super::plan::{self, Claim, Member, Observed, Queue};
+use super::plan::{self, Claim, Member, ObservedState, Queue};
+use super::query::{MemberStage, Node, Overview, QueueReport};
+use super::termination::{self, Terminations};
 use crate::error::Error;
 use crate::names::{self, PoolName};
 use jiff::{SignedDuration, Timestamp};
@@ -12,14 +12,14 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Api, ListParams, ObjectMeta};
 use kube::{Client, ResourceExt};
 
-/// A pod this long past its deletion deadline is not about to exit, because its kubelet is
-/// unreachable.
-const OVERDUE: SignedDuration = SignedDuration::from_secs(60);
+/// A pod that is this long past its deletion deadline counts as overdue: its kubelet is
+/// unreachable, so it is not about to exit.
+const OVERDUE_AFTER: SignedDuration = SignedDuration::from_secs(60);
 
 /// A snapshot of a queue pool.
 pub struct PoolSnapshot {
     /// The planner's view of the snapshot.
-    pub observed: Observed,
+    pub observed: ObservedState,
     /// Id of the queue, from its claims.
     pub cluster_id: Option<String>,
     /// The pod objects, by node id.
@@ -27,18 +27,18 @@ pub struct PoolSnapshot {
     /// The claim objects, by node id.
     pub claims: BTreeMap<u64, PersistentVolumeClaim>,
     /// The queue's full report, if it responded.
-    pub answer: Option<QueueReport>,
+    pub queue_report: Option<QueueReport>,
 }
 
 impl PoolSnapshot {
     /// Returns the nodes whose claims request less than `size`.
-    pub fn smaller_than(&self, size: &str) -> BTreeSet<u64> {
+    pub fn nodes_with_claim_smaller_than(&self, size: &str) -> BTreeSet<u64> {
         let wanted = resource::parse_quantity(size).unwrap_or_default();
-        self.nodes_whose_claim(|claim| requested(claim).is_some_and(|size| size < wanted))
+        self.nodes_whose_claim(|claim| requested_bytes(claim).is_some_and(|size| size < wanted))
     }
 
     /// Nodes whose claims are being deleted. Kubernetes keeps such a claim until its pod ends.
-    pub fn losing_their_claims(&self) -> BTreeSet<u64> {
+    pub fn nodes_with_deleting_claims(&self) -> BTreeSet<u64> {
         let mut nodes = self.nodes_whose_claim(|claim| claim.metadata.deletion_timestamp.is_some());
         let queue = self.observed.queue.as_ref();
         nodes.retain(|node| {
@@ -58,8 +58,8 @@ impl PoolSnapshot {
 pub async fn observe(
     client: &Client,
     name: &PoolName,
-    mut answer: Option<QueueReport>,
-    endings: &Terminations,
+    mut queue_report: Option<QueueReport>,
+    terminations: &Terminations,
 ) -> Result<PoolSnapshot, Error> {
     let selected = ListParams::default().labels(&name.selector_text());
     let api: Api<Pod> = Api::namespaced(client.clone(), &name.namespace);
@@ -71,7 +71,10 @@ pub async fn observe(
         .find_map(|claim| claim.labels().get(names::CLUSTER_ID).cloned());
     // Kubernetes also knows the machines of nodes whose version or storage format is too old to
     // report them.
-    for (id, node) in answer.iter_mut().flat_map(|answer| &mut answer.nodes) {
+    for (id, node) in queue_report
+        .iter_mut()
+        .flat_map(|queue_report| &mut queue_report.nodes)
+    {
         if let Some(machine) = pods
             .get(id)
             .and_then(|pod| pod.spec.as_ref()?.node_name.clone())
@@ -79,7 +82,7 @@ pub async fn observe(
             node.machine = machine;
         }
     }
-    let observed = Observed {
+    let observed = ObservedState {
         claims: claims
             .iter()
             // A claim that is being deleted stays until its pod is gone, and cannot be used by
@@ -91,18 +94,18 @@ pub async fn observe(
             .collect(),
         pods: pods
             .iter()
-            .map(|(node, pod)| (*node, observed_pod(pod, endings)))
+            .map(|(node, pod)| (*node, observed_pod(pod, terminations)))
             .collect(),
-        queue: answer
+        queue: queue_report
             .as_ref()
-            .and_then(|answer| Some(observed_queue(answer, answer.overview?))),
+            .and_then(|queue_report| Some(observed_queue(queue_report, queue_report.overview?))),
     };
     Ok(PoolSnapshot {
         observed,
         claims,
         cluster_id,
         pods,
-        answer,
+        queue_report,
     })
 }
 
@@ -116,7 +119,7 @@ fn by_node<K: ResourceExt>(objects: Vec<K>) -> BTreeMap<u64, K> {
         .collect()
 }
 
-fn requested(claim: &PersistentVolumeClaim) -> Option<u64> {
+fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     resource::parse_quantity(&requests.get("storage")?.0).ok()
 }
@@ -134,14 +137,14 @@ fn observed_claim(metadata: &ObjectMeta) -> Claim {
     });
     Claim {
         initial: list,
-        used: note(names::USED).is_some(),
-        retired: note(names::RETIRED).is_some(),
+        used: note(names::USED_BY_NODE_ID).is_some(),
+        retired: note(names::RETIRED_NODE_ID).is_some(),
     }
 }
 
-fn observed_pod(pod: &Pod, endings: &Terminations) -> plan::Pod {
+fn observed_pod(pod: &Pod, terminations: &Terminations) -> plan::Pod {
     let now = Timestamp::now();
-    let ended = endings.pause(pod, now);
+    let ended = terminations.replacement_delay(pod, now);
     plan::Pod {
         hash: pod
             .annotations()
@@ -160,7 +163,7 @@ fn observed_pod(pod: &Pod, endings: &Terminations) -> plan::Pod {
 /// Returns whether a pod is long past its deletion timestamp, which includes the grace period.
 fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
     let end = pod.metadata.deletion_timestamp.as_ref();
-    end.is_some_and(|end| now.duration_since(end.0) > OVERDUE)
+    end.is_some_and(|end| now.duration_since(end.0) > OVERDUE_AFTER)
 }
 
 /// Returns whether any pod has a running process. Readiness is no indicator: one leaderless group
@@ -171,7 +174,7 @@ pub fn any_running(pods: &[Pod]) -> bool {
 
 /// Returns whether the kubelet reports a running container in the pod.
 fn has_process(pod: &Pod) -> bool {
-    if ended::has_ended(pod) {
+    if termination::has_ended(pod) {
         return false;
     }
     let status = pod.status.as_ref();
@@ -193,37 +196,37 @@ pub fn is_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn observed_queue(answer: &QueueReport, overview: Overview) -> Queue {
+fn observed_queue(queue_report: &QueueReport, overview: Overview) -> Queue {
     let in_zone = |zone: &str| {
-        let nodes = answer.nodes.values();
+        let nodes = queue_report.nodes.values();
         nodes.filter(|node| node.zone == zone).count()
     };
     let on_machine = |machine: &str| {
-        let nodes = answer.nodes.values();
+        let nodes = queue_report.nodes.values();
         nodes.filter(|node| node.machine == machine).count()
     };
     let member = |node: &Node| Member {
-        in_zone: in_zone(&node.zone),
-        on_machine: on_machine(&node.machine),
+        nodes_in_zone: in_zone(&node.zone),
+        nodes_on_machine: on_machine(&node.machine),
         leaving: node.stage == MemberStage::Leaving,
         joining: node.stage == MemberStage::Joining,
         avoids_leadership: node.avoids_leadership,
-        leads: u32::try_from(node.leads).unwrap_or(u32::MAX),
+        led_groups: u32::try_from(node.led_groups).unwrap_or(u32::MAX),
         silent_ms: node.silent_ms,
     };
     let is_reporting = |node: &Node| node.stage != MemberStage::Silent;
     Queue {
-        members: answer
+        members: queue_report
             .nodes
             .iter()
             .map(|(id, node)| (*id, member(node)))
             .collect(),
         highest_node: overview.highest_node,
         replication_factor: overview.replication_factor as usize,
-        leaderless: answer.groups - answer.with_leader,
-        settled: answer.groups == answer.in_sync
+        leaderless_groups: queue_report.groups - queue_report.groups_with_leader,
+        settled: queue_report.groups == queue_report.groups_in_sync
             && overview.moves_left == 0
-            && answer.nodes.values().all(is_reporting),
+            && queue_report.nodes.values().all(is_reporting),
     }
 }
 

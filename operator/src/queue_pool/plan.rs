@@ -21,25 +21,26 @@
 //!   in sync. An outdated, unready pod skips this if nothing depends on it. Being unready does not
 //!   prove that, because all pods are unready while a group has no leader.
 
-pub use super::state::{Claim, Desired, Member, Observed, Pod, Queue, Step};
+pub use super::state::{Claim, DesiredState, Member, ObservedState, Pod, Queue, Step};
 
-/// The queue works without a node that has been silent for this long, and itself considers it
-/// silent by then.
+/// Milliseconds without a report after which a node counts as silent. By then the queue also
+/// considers it silent and works without it.
 const SILENT_AFTER_MS: u64 = 10_000;
 
-/// Returns the next step. See the module documentation for the order of rules.
-pub fn plan(desired: &Desired, observed: &Observed) -> Step {
+/// Returns the next step that moves a queue pool toward its desired state. See the module
+/// documentation for the order of rules.
+pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Step {
     create_initial_claims(desired, observed)
         .or_else(|| cancel_pending_node(desired, observed))
         .or_else(|| replace_ended_pods(observed))
-        .or_else(|| missing_pod(observed))
-        .or_else(|| broken_pod(desired, observed))
+        .or_else(|| create_missing_pod(observed))
+        .or_else(|| delete_broken_pod(desired, observed))
         .or_else(|| {
             let Some(queue) = &observed.queue else {
                 return Some(wait_for_queue(desired, observed));
             };
             clean_up_removed(observed, queue)
-                .or_else(|| membership(desired, observed, queue))
+                .or_else(|| plan_membership_change(desired, observed, queue))
                 .or_else(|| {
                     rolling_restart(desired, observed, queue).filter(|_| desired.may_restart)
                 })
@@ -51,7 +52,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Step {
 }
 
 /// Creates the initial claims. All of them are needed, or there would never be a majority.
-fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step> {
+fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
     let list = observed
         .claims
         .values()
@@ -85,17 +86,17 @@ fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step>
 
 /// Plans for a pool that is being deleted but still holds mail: keeps its nodes running until the
 /// mail is delivered.
-pub fn plan_draining(observed: &Observed) -> Step {
+pub fn plan_draining(observed: &ObservedState) -> Step {
     let reason = || Step::Wait("the pool goes when its mail is delivered".into());
     replace_ended_pods(observed)
-        .or_else(|| missing_pod(observed))
+        .or_else(|| create_missing_pod(observed))
         .or_else(|| wait_for_backoff(observed))
         .unwrap_or_else(reason)
 }
 
 /// Returns the nodes whose pods have terminated permanently and should be replaced, each with the
 /// milliseconds until then. The node must have its volume and must not be known to be removed.
-fn ended(observed: &Observed) -> impl Iterator<Item = (u64, u64)> {
+fn ended_pods_to_replace(observed: &ObservedState) -> impl Iterator<Item = (u64, u64)> {
     let comes_again = |node: u64| {
         let claim = observed.claims.get(&node);
         let mut queue = observed.queue.iter();
@@ -107,26 +108,26 @@ fn ended(observed: &Observed) -> impl Iterator<Item = (u64, u64)> {
 }
 
 /// Replaces the terminated pods whose backoff has expired.
-fn replace_ended_pods(observed: &Observed) -> Option<Step> {
-    let due = ended(observed).filter(|(_, ms)| *ms == 0);
+fn replace_ended_pods(observed: &ObservedState) -> Option<Step> {
+    let due = ended_pods_to_replace(observed).filter(|(_, ms)| *ms == 0);
     let nodes: Vec<u64> = due.map(|(node, _)| node).collect();
     (!nodes.is_empty()).then_some(Step::ReplacePods { nodes })
 }
 
 /// Waits while the replacement of a repeatedly short-lived pod is in backoff.
-fn wait_for_backoff(observed: &Observed) -> Option<Step> {
-    let (node, ms) = ended(observed).next()?;
+fn wait_for_backoff(observed: &ObservedState) -> Option<Step> {
+    let (node, ms) = ended_pods_to_replace(observed).next()?;
     Some(Step::Wait(format!(
         "the pods of node {node} end soon after they start: the next one comes in {} s; see the events of this pool",
         ms.div_ceil(1000)
     )))
 }
 
-/// Cancels a pending node once there are enough without it. An unschedulable pod must not block the
-/// scale-down that reverts it.
-fn cancel_pending_node(desired: &Desired, observed: &Observed) -> Option<Step> {
+/// Cancels a node that has not joined the queue yet if there are enough nodes without it. An
+/// unschedulable pod must not block the scale-down that reverts it.
+fn cancel_pending_node(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
     let queue = observed.queue.as_ref()?;
-    let healthy = queue.members.len() - lost(desired, observed, queue).len();
+    let healthy = queue.members.len() - lost_nodes(desired, observed, queue).len();
     if healthy < desired.replicas {
         return None;
     }
@@ -139,8 +140,8 @@ fn cancel_pending_node(desired: &Desired, observed: &Observed) -> Option<Step> {
 }
 
 /// Returns a node that has a volume but is not yet known to the queue. Skips nodes whose pod is
-/// overdue, since they are replaced.
-fn pending_node(observed: &Observed, queue: &Queue) -> Option<u64> {
+/// stuck terminating, since other nodes replace them.
+fn pending_node(observed: &ObservedState, queue: &Queue) -> Option<u64> {
     let waits = |(node, claim): &(&u64, &Claim)| {
         let overdue = observed.pods.get(node).is_some_and(|pod| pod.overdue);
         let known = **node <= queue.highest_node || queue.members.contains_key(node);
@@ -150,7 +151,7 @@ fn pending_node(observed: &Observed, queue: &Queue) -> Option<u64> {
 }
 
 /// Creates the missing pod of a claim whose node is or will be in the queue.
-fn missing_pod(observed: &Observed) -> Option<Step> {
+fn create_missing_pod(observed: &ObservedState) -> Option<Step> {
     let live = observed.claims.iter().filter(|(_, claim)| !claim.retired);
     let bare = |node: &u64| !observed.pods.contains_key(node);
     let node = live.map(|(node, _)| *node).find(bare)?;
@@ -163,35 +164,39 @@ fn missing_pod(observed: &Observed) -> Option<Step> {
 }
 
 /// Deletes an outdated, unready pod that nothing depends on.
-fn broken_pod(desired: &Desired, observed: &Observed) -> Option<Step> {
-    let mut broken =
-        broken(desired, observed).filter(|node| is_safe_to_delete(desired, observed, *node));
+fn delete_broken_pod(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
+    let mut broken = nodes_with_broken_pods(desired, observed)
+        .filter(|node| is_safe_to_delete(desired, observed, *node));
     broken.next().map(|node| Step::DeletePod { node })
 }
 
 /// Returns the nodes whose pods are outdated and not ready. Excludes pods whose claim is being
 /// deleted, because Kubernetes would delete the volume with the pod.
-fn broken(desired: &Desired, observed: &Observed) -> impl Iterator<Item = u64> {
+fn nodes_with_broken_pods(
+    desired: &DesiredState,
+    observed: &ObservedState,
+) -> impl Iterator<Item = u64> {
     let pods = observed.pods.iter();
-    let broken =
-        pods.filter(move |(_, pod)| !pod.ready && !pod.terminating && pod.hash != desired.hash);
+    let broken = pods.filter(move |(_, pod)| {
+        !pod.ready && !pod.terminating && pod.hash != desired.template_hash
+    });
     broken
         .map(|(node, _)| *node)
-        .filter(move |node| !desired.losing_claims.contains(node))
+        .filter(move |node| !desired.deleting_claims.contains(node))
 }
 
 /// Returns whether this node's unready pod can be deleted safely: all others are healthy, or the
 /// queue already works without it. If the queue does not respond, pods without a process are
 /// deleted one at a time, each after the previous replacement runs, because the new spec may be
 /// broken too. Overdue pods are not waited for.
-fn is_safe_to_delete(desired: &Desired, observed: &Observed, node: u64) -> bool {
+fn is_safe_to_delete(desired: &DesiredState, observed: &ObservedState, node: u64) -> bool {
     let sound = |other: &u64| {
         let pod = observed.pods.get(other);
         pod.is_some_and(|pod| pod.ready && !pod.terminating)
     };
     let Some(queue) = &observed.queue else {
         let mut others = observed.pods.keys().filter(|other| **other != node);
-        let new = |pod: &Pod| pod.hash == desired.hash;
+        let new = |pod: &Pod| pod.hash == desired.template_hash;
         let at_rest = |pod: &Pod| pod.overdue || !pod.terminating && (pod.running || !new(pod));
         return others.all(sound)
             || !observed.pods[&node].running && observed.pods.values().all(at_rest);
@@ -202,7 +207,7 @@ fn is_safe_to_delete(desired: &Desired, observed: &Observed, node: u64) -> bool 
 }
 
 /// Waits for an unresponsive queue. Its state is unknown, and it may need a pod that looks useless.
-fn wait_for_queue(desired: &Desired, observed: &Observed) -> Step {
+fn wait_for_queue(desired: &DesiredState, observed: &ObservedState) -> Step {
     let mut pods = observed.pods.iter();
     if let Some((node, pod)) = pods.find(|(_, pod)| pod.overdue) {
         let ends = termination_message(*node, pod);
@@ -211,7 +216,7 @@ fn wait_for_queue(desired: &Desired, observed: &Observed) -> Step {
     if let Some(wait) = wait_for_backoff(observed) {
         return wait;
     }
-    let broken: Vec<String> = broken(desired, observed)
+    let broken: Vec<String> = nodes_with_broken_pods(desired, observed)
         .map(|node| node.to_string())
         .collect();
     Step::Wait(if broken.is_empty() {
@@ -231,7 +236,7 @@ fn is_removed(queue: &Queue, node: u64) -> bool {
 
 /// Cleans up the pods and claims of removed nodes. A terminating pod is not waited for, but its
 /// claim is retired only after it has exited, since it may write until then.
-fn clean_up_removed(observed: &Observed, queue: &Queue) -> Option<Step> {
+fn clean_up_removed(observed: &ObservedState, queue: &Queue) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let left = pods.find(|(node, pod)| is_removed(queue, **node) && !pod.terminating);
     if let Some((node, _)) = left {
@@ -245,7 +250,7 @@ fn clean_up_removed(observed: &Observed, queue: &Queue) -> Option<Step> {
 }
 
 /// Waits for a pod that is overdue or belongs to a removed node.
-fn wait_for_termination(observed: &Observed, queue: &Queue) -> Option<Step> {
+fn wait_for_termination(observed: &ObservedState, queue: &Queue) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let left = pods.find(|(node, pod)| pod.overdue || is_removed(queue, **node));
     left.map(|(node, pod)| Step::Wait(termination_message(*node, pod)))
@@ -263,19 +268,23 @@ fn termination_message(node: u64, pod: &Pod) -> String {
 }
 
 /// Plans the next membership or replication factor change.
-fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<Step> {
+fn plan_membership_change(
+    desired: &DesiredState,
+    observed: &ObservedState,
+    queue: &Queue,
+) -> Option<Step> {
     if let Some((node, _)) = queue.members.iter().find(|(_, member)| member.leaving) {
         return Some(Step::Wait(format!(
             "node {node} hands its groups to the others"
         )));
     }
-    if queue.leaderless > 0 {
+    if queue.leaderless_groups > 0 {
         return Some(Step::Wait(format!(
             "{} groups have no leader",
-            queue.leaderless
+            queue.leaderless_groups
         )));
     }
-    let lost: Vec<u64> = lost(desired, observed, queue);
+    let lost: Vec<u64> = lost_nodes(desired, observed, queue);
     let healthy = queue.members.len() - lost.len();
     if let Some(node) = pending_node(observed, queue) {
         return Some(match observed.pods.get(&node) {
@@ -294,7 +303,7 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
         });
     }
     if healthy < desired.replicas {
-        let node = next_id(observed, queue);
+        let node = next_node_id(observed, queue);
         return Some(Step::CreateClaim {
             node,
             initial: None,
@@ -316,7 +325,7 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
         // Prefer a lost node, then one with an undersized volume, then the newest on the fullest
         // machine and in the fullest zone.
         let still_serves = |node: &u64| {
-            desired.losing_claims.contains(node)
+            desired.deleting_claims.contains(node)
                 && observed.pods.get(node).is_some_and(|pod| pod.ready)
         };
         let down = lost.iter().copied().rfind(|node| !still_serves(node));
@@ -325,7 +334,12 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
             let members = queue.members.iter();
             members.max_by_key(|(node, member)| {
                 let undersized = desired.undersized.contains(*node);
-                (undersized, member.on_machine, member.in_zone, **node)
+                (
+                    undersized,
+                    member.nodes_on_machine,
+                    member.nodes_in_zone,
+                    **node,
+                )
             })
         };
         let node = victim.or_else(|| crowded().map(|(node, _)| *node))?;
@@ -340,13 +354,13 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
 
 /// Returns the nodes that will not come back: their volume claim is gone or being deleted, or they
 /// have been silent too long and have no ready pod.
-pub fn lost(desired: &Desired, observed: &Observed, queue: &Queue) -> Vec<u64> {
+pub fn lost_nodes(desired: &DesiredState, observed: &ObservedState, queue: &Queue) -> Vec<u64> {
     let is_lost = |node: u64, member: &Member| {
         let ready = observed.pods.get(&node).is_some_and(|pod| pod.ready);
         let silent = desired
             .replace_after_ms
             .is_some_and(|limit| member.silent_ms > limit && !ready);
-        !observed.claims.contains_key(&node) || desired.losing_claims.contains(&node) || silent
+        !observed.claims.contains_key(&node) || desired.deleting_claims.contains(&node) || silent
     };
     let members = queue.members.iter();
     members
@@ -356,7 +370,7 @@ pub fn lost(desired: &Desired, observed: &Observed, queue: &Queue) -> Vec<u64> {
 }
 
 /// Returns a node id that no disk has ever had.
-fn next_id(observed: &Observed, queue: &Queue) -> u64 {
+fn next_node_id(observed: &ObservedState, queue: &Queue) -> u64 {
     let claimed = observed
         .claims
         .keys()
@@ -374,13 +388,17 @@ fn next_id(observed: &Observed, queue: &Queue) -> u64 {
 
 /// Restarts outdated pods one at a time. Ignores pods of removed nodes, and overdue pods of nodes
 /// that never joined.
-fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<Step> {
+fn rolling_restart(
+    desired: &DesiredState,
+    observed: &ObservedState,
+    queue: &Queue,
+) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let concern = |(node, pod): &(&u64, &Pod)| {
         let comes = !pod.overdue && !is_removed(queue, **node);
         comes || queue.members.contains_key(node)
     };
-    let old = |(_, pod): &(&u64, &Pod)| pod.hash != desired.hash;
+    let old = |(_, pod): &(&u64, &Pod)| pod.hash != desired.template_hash;
     let (node, pod) = pods.clone().filter(concern).find(old)?;
     if pod.terminating {
         return Some(Step::Wait(termination_message(*node, pod)));
@@ -396,7 +414,7 @@ fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Opt
     }
     let member = queue.members.get(node).copied().unwrap_or_default();
     let alone = queue.members.len() < 2;
-    Some(if member.leads == 0 || alone {
+    Some(if member.led_groups == 0 || alone {
         Step::DeletePod { node: *node }
     } else if member.avoids_leadership {
         Step::Wait(format!("others take over what node {node} leads"))
@@ -407,7 +425,7 @@ fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Opt
 
 /// Waits until all replicas are at their target placement.
 fn wait_until_settled(queue: &Queue) -> Option<Step> {
-    let reason = match queue.leaderless {
+    let reason = match queue.leaderless_groups {
         0 => "copies move to where they should be".into(),
         groups => format!("{groups} groups have no leader"),
     };

@@ -28,9 +28,9 @@ pub enum Fault {
     StuckTerminating(u64),
     /// A pod terminates permanently, as after a memory eviction or a node shutdown. Its replacement
     /// is due after this many ticks.
-    Ends(u64, u8),
+    PodTerminates(u64, u8),
     /// All pods terminate at the same time.
-    AllEnd,
+    AllPodsTerminate,
     /// The desired number of nodes changes.
     Scale(usize),
     /// The desired replication factor changes.
@@ -48,24 +48,24 @@ pub enum Fault {
 
 /// Kubernetes and the queue, as far as the planner sees them.
 pub struct Model {
-    pub desired: Desired,
+    pub desired: DesiredState,
     pub claims: BTreeMap<u64, Claim>,
     pods: BTreeMap<u64, Pod>,
     pub members: BTreeMap<u64, Member>,
-    highest: u64,
-    begun: bool,
+    highest_node: u64,
+    bootstrapped: bool,
     /// The queue's current replication factor.
     factor: usize,
-    ids: BTreeSet<u64>,
+    used_node_ids: BTreeSet<u64>,
     /// Ticks since each pod was created or deleted.
     age: BTreeMap<u64, u8>,
     /// Nodes whose pods are stuck terminating with a stale status. See [`Fault::StuckTerminating`].
-    dead: BTreeSet<u64>,
-    /// See [`Fault::Leaderless`].
-    leaderless: u8,
-    control: bool,
-    /// See [`Fault::Unschedulable`].
-    no_room: u8,
+    stuck_nodes: BTreeSet<u64>,
+    /// Remaining ticks during which a Raft group has no leader. See [`Fault::Leaderless`].
+    leaderless_ticks: u8,
+    control_group_leaderless: bool,
+    /// Remaining ticks during which no pod can be scheduled. See [`Fault::Unschedulable`].
+    unschedulable_ticks: u8,
     /// Whether the queue responded at the last observation.
     answered: Cell<bool>,
 }
@@ -73,70 +73,73 @@ pub struct Model {
 impl Model {
     pub fn new(replicas: usize, factor: usize) -> Model {
         Model {
-            desired: Desired {
+            desired: DesiredState {
                 replicas: replicas.max(factor),
                 replication_factor: factor,
-                hash: "a".into(),
+                template_hash: "a".into(),
                 bootstrapped: false,
                 replace_after_ms: Some(1000),
                 undersized: BTreeSet::new(),
-                losing_claims: BTreeSet::new(),
+                deleting_claims: BTreeSet::new(),
                 may_restart: true,
             },
             claims: BTreeMap::new(),
             pods: BTreeMap::new(),
             members: BTreeMap::new(),
-            highest: 0,
-            begun: false,
+            highest_node: 0,
+            bootstrapped: false,
             factor: 0,
-            ids: BTreeSet::new(),
+            used_node_ids: BTreeSet::new(),
             age: BTreeMap::new(),
-            dead: BTreeSet::new(),
-            leaderless: 0,
-            control: false,
-            no_room: 0,
+            stuck_nodes: BTreeSet::new(),
+            leaderless_ticks: 0,
+            control_group_leaderless: false,
+            unschedulable_ticks: 0,
             answered: Cell::new(false),
         }
     }
 
     /// Returns whether a node responds: its process runs and its disk exists.
-    fn up(&self, node: u64) -> bool {
+    fn is_up(&self, node: u64) -> bool {
         let runs = self.pods.get(&node).is_some_and(|pod| pod.running);
-        self.claims.contains_key(&node) && runs && !self.dead.contains(&node)
+        self.claims.contains_key(&node) && runs && !self.stuck_nodes.contains(&node)
     }
 
     /// Returns whether a node is up and its pod is not terminating.
-    fn stays(&self, node: u64) -> bool {
-        self.up(node) && !self.pods[&node].terminating
+    fn is_up_and_not_terminating(&self, node: u64) -> bool {
+        self.is_up(node) && !self.pods[&node].terminating
     }
 
     /// Returns whether a majority of voters is up. Joining nodes have no vote yet.
     fn has_majority(&self) -> bool {
         let voters = self.members.iter().filter(|(_, member)| !member.joining);
-        let up = voters.clone().filter(|(node, _)| self.up(**node)).count();
-        self.begun && up * 2 > voters.count()
+        let up = voters
+            .clone()
+            .filter(|(node, _)| self.is_up(**node))
+            .count();
+        self.bootstrapped && up * 2 > voters.count()
     }
 
-    fn answers(&self) -> bool {
-        self.has_majority() && !(self.leaderless > 0 && self.control)
+    fn queue_responds(&self) -> bool {
+        self.has_majority() && !(self.leaderless_ticks > 0 && self.control_group_leaderless)
     }
 
     fn settled(&self) -> bool {
         let mut members = self.members.iter();
-        self.leaderless == 0
-            && members.all(|(node, member)| self.up(*node) && !member.leaving && !member.joining)
+        self.leaderless_ticks == 0
+            && members.all(|(node, member)| self.is_up(*node) && !member.leaving && !member.joining)
     }
 
-    pub fn observe(&self, silent: bool) -> Observed {
-        let queue = (self.answers() && !silent).then(|| Queue {
+    pub fn observe(&self, silent: bool) -> ObservedState {
+        let queue = (self.queue_responds() && !silent).then(|| Queue {
             members: self.members.clone(),
-            highest_node: self.highest,
+            highest_node: self.highest_node,
             replication_factor: self.factor,
-            leaderless: self.leaderless.into(),
+            leaderless_groups: self.leaderless_ticks.into(),
             settled: self.settled(),
         });
         self.answered.set(queue.is_some());
-        Observed {
+        ObservedState {
             claims: self.claims.clone(),
             pods: self.pods.clone(),
             queue,
@@ -150,23 +153,25 @@ impl Model {
             *age = age.saturating_add(1);
         }
         self.pods.retain(|node, pod| {
-            !pod.terminating || self.age[node] < POD_TICKS || self.dead.contains(node)
+            !pod.terminating || self.age[node] < POD_TICKS || self.stuck_nodes.contains(node)
         });
         for (node, pod) in &mut self.pods {
             pod.overdue = pod.terminating && self.age[node] >= POD_TICKS;
-            let starts = pod.hash != BAD_IMAGE && self.age[node] >= POD_TICKS && self.no_room == 0;
+            let starts = pod.hash != BAD_IMAGE
+                && self.age[node] >= POD_TICKS
+                && self.unschedulable_ticks == 0;
             pod.running |= starts && pod.replace_in_ms.is_none();
-            pod.replace_in_ms = pod.replace_in_ms.map(|turns| turns.saturating_sub(1));
+            pod.replace_in_ms = pod.replace_in_ms.map(|ticks| ticks.saturating_sub(1));
         }
         let first = self.claims.values().find_map(|claim| claim.initial.clone());
         if let Some(first) = first
-            && !self.begun
-            && first.iter().all(|node| self.up(*node))
+            && !self.bootstrapped
+            && first.iter().all(|node| self.is_up(*node))
         {
-            self.begun = true;
+            self.bootstrapped = true;
             self.desired.bootstrapped = true;
             self.factor = first.len();
-            self.highest = *first.last().expect("at least one");
+            self.highest_node = *first.last().expect("at least one");
             self.members = first
                 .iter()
                 .map(|node| (*node, Member::default()))
@@ -176,7 +181,7 @@ impl Model {
             .members
             .keys()
             .copied()
-            .filter(|node| self.up(*node))
+            .filter(|node| self.is_up(*node))
             .collect();
         for (node, member) in &mut self.members {
             if up.contains(node) {
@@ -187,14 +192,14 @@ impl Model {
             }
         }
         // As in the real program, a node is ready while it knows a leader of every group.
-        let led = self.has_majority() && self.leaderless == 0;
+        let led = self.has_majority() && self.leaderless_ticks == 0;
         for (node, pod) in &mut self.pods {
-            pod.ready = pod.running && led && !self.dead.contains(node);
+            pod.ready = pod.running && led && !self.stuck_nodes.contains(node);
         }
-        self.leaderless = self.leaderless.saturating_sub(1);
-        self.no_room = self.no_room.saturating_sub(1);
+        self.leaderless_ticks = self.leaderless_ticks.saturating_sub(1);
+        self.unschedulable_ticks = self.unschedulable_ticks.saturating_sub(1);
         // Groups are moved only while there is a majority.
-        if self.answers() {
+        if self.queue_responds() {
             self.members.retain(|_, member| !member.leaving);
         }
         // Prefer a leader that was not asked to step down. A restarted process forgets that
@@ -206,17 +211,20 @@ impl Model {
         let leads = willing.min_by_key(|(node, member)| (member.avoids_leadership, **node));
         let leads = leads.map(|(node, _)| *node);
         for (node, member) in &mut self.members {
-            member.leads = u32::from(Some(*node) == leads);
+            member.led_groups = u32::from(Some(*node) == leads);
         }
     }
 
-    pub fn act(&mut self, step: &Step) {
+    pub fn execute(&mut self, step: &Step) {
         match step {
             Step::Done | Step::Wait(_) => {}
             Step::CreateClaim { node, initial } => {
-                assert!(self.ids.insert(*node), "node id {node} was given twice");
                 assert!(
-                    *node > self.highest,
+                    self.used_node_ids.insert(*node),
+                    "node id {node} was given twice"
+                );
+                assert!(
+                    *node > self.highest_node,
                     "node id {node} belonged to another disk"
                 );
                 let claim = Claim {
@@ -230,7 +238,7 @@ impl Model {
             Step::ReplacePods { nodes } => nodes.iter().for_each(|node| self.replace_pod(*node)),
             Step::AddNode { node } => {
                 assert!(self.pods.contains_key(node), "node {node} is not there");
-                self.highest = self.highest.max(*node);
+                self.highest_node = self.highest_node.max(*node);
                 let joins = Member {
                     joining: true,
                     ..Member::default()
@@ -256,10 +264,10 @@ impl Model {
             Step::DeletePod { node } => {
                 let member = self.members.contains_key(node);
                 let mut others = self.members.keys().filter(|other| *other != node);
-                let sound = others.all(|other| self.stays(*other));
-                let needed = member && self.up(*node);
+                let sound = others.all(|other| self.is_up_and_not_terminating(*other));
+                let needed = member && self.is_up(*node);
                 assert!(!needed || sound, "a second process was taken down");
-                self.end(*node);
+                self.delete_pod(*node);
             }
             Step::Retire { node } => {
                 assert!(
@@ -277,7 +285,7 @@ impl Model {
             ended.replace_in_ms.is_some() && !ended.running && !ended.terminating,
             "a process may still write on the volume of node {node}"
         );
-        let known = node > self.highest || self.members.contains_key(&node);
+        let known = node > self.highest_node || self.members.contains_key(&node);
         assert!(
             known || !self.answered.get(),
             "node {node} was removed, and comes again"
@@ -290,7 +298,7 @@ impl Model {
         assert!(!claim.retired, "the disk of node {node} was given up");
         claim.used = true;
         let pod = Pod {
-            hash: self.desired.hash.clone(),
+            hash: self.desired.template_hash.clone(),
             running: false,
             ready: false,
             terminating: false,
@@ -303,16 +311,16 @@ impl Model {
     }
 
     /// Terminates a node's pod permanently.
-    fn fail(&mut self, node: u64, turns: u8) {
-        let dead = self.dead.contains(&node);
+    fn fail_pod(&mut self, node: u64, ticks: u8) {
+        let dead = self.stuck_nodes.contains(&node);
         if let Some(pod) = self.pods.get_mut(&node).filter(|_| !dead) {
             (pod.running, pod.ready) = (false, false);
-            pod.replace_in_ms = Some(turns.into());
+            pod.replace_in_ms = Some(ticks.into());
         }
     }
 
     /// Starts deleting a node's pod.
-    fn end(&mut self, node: u64) {
+    fn delete_pod(&mut self, node: u64) {
         self.pods.get_mut(&node).expect("it is there").terminating = true;
         self.age.insert(node, 0);
     }
@@ -323,10 +331,10 @@ impl Model {
         let up = self
             .members
             .keys()
-            .filter(|other| **other != node && self.up(**other))
+            .filter(|other| **other != node && self.is_up(**other))
             .count();
         assert!(
-            self.up(node) <= self.settled(),
+            self.is_up(node) <= self.settled(),
             "a sound node goes while copies are behind"
         );
         assert!(
@@ -342,40 +350,40 @@ impl Model {
         self.members.get_mut(&node).expect("a member").leaving = true;
     }
 
-    pub fn inject(&mut self, trouble: &Fault) {
-        match trouble {
+    pub fn inject(&mut self, fault: &Fault) {
+        match fault {
             Fault::PodGone(node) => {
                 self.pods.remove(node);
-                self.dead.remove(node);
+                self.stuck_nodes.remove(node);
             }
             Fault::Evicted(node) => {
                 let sound = |pod: &Pod| pod.ready && !pod.terminating;
                 if self.pods.contains_key(node) && self.pods.values().all(sound) {
-                    self.end(*node);
+                    self.delete_pod(*node);
                 }
             }
             Fault::StuckTerminating(node) => {
-                let unknown = self.begun && !self.members.contains_key(node);
+                let unknown = self.bootstrapped && !self.members.contains_key(node);
                 if self.pods.contains_key(node) && (unknown || self.survives_a_loss()) {
-                    self.end(*node);
-                    self.dead.insert(*node);
+                    self.delete_pod(*node);
+                    self.stuck_nodes.insert(*node);
                 }
             }
             Fault::VolumeGone(node) => {
                 if self.survives_a_loss() {
                     self.pods.remove(node);
-                    self.dead.remove(node);
+                    self.stuck_nodes.remove(node);
                     self.claims.remove(node);
                     // The id of a disk that the queue never knew may be reused.
-                    if *node > self.highest {
-                        self.ids.remove(node);
+                    if *node > self.highest_node {
+                        self.used_node_ids.remove(node);
                     }
                 }
             }
-            Fault::Ends(node, turns) => self.fail(*node, *turns),
-            Fault::AllEnd => {
+            Fault::PodTerminates(node, ticks) => self.fail_pod(*node, *ticks),
+            Fault::AllPodsTerminate => {
                 let all: Vec<u64> = self.pods.keys().copied().collect();
-                all.into_iter().for_each(|node| self.fail(node, 0));
+                all.into_iter().for_each(|node| self.fail_pod(node, 0));
             }
             Fault::Scale(replicas) => {
                 self.desired.replicas = (*replicas).max(self.desired.replication_factor);
@@ -384,12 +392,12 @@ impl Model {
                 self.desired.replication_factor = *copies;
                 self.desired.replicas = self.desired.replicas.max(*copies);
             }
-            Fault::Image(0) => self.desired.hash = BAD_IMAGE.into(),
-            Fault::Image(image) => self.desired.hash = format!("{image}"),
-            Fault::Leaderless(turns, control) => {
-                (self.leaderless, self.control) = (*turns, *control);
+            Fault::Image(0) => self.desired.template_hash = BAD_IMAGE.into(),
+            Fault::Image(image) => self.desired.template_hash = format!("{image}"),
+            Fault::Leaderless(ticks, control) => {
+                (self.leaderless_ticks, self.control_group_leaderless) = (*ticks, *control);
             }
-            Fault::Unschedulable(turns) => self.no_room = *turns,
+            Fault::Unschedulable(ticks) => self.unschedulable_ticks = *ticks,
             Fault::None | Fault::OperatorDies | Fault::QueueSilent => {}
         }
     }
@@ -397,28 +405,35 @@ impl Model {
     /// Returns whether the queue would survive losing a disk. The guarantee covers one disk at a
     /// time, with no other node down.
     fn survives_a_loss(&self) -> bool {
-        let whole = self.members.keys().all(|member| self.stays(*member));
-        self.begun && self.settled() && whole && self.members.len() > 2
+        let whole = self
+            .members
+            .keys()
+            .all(|member| self.is_up_and_not_terminating(*member));
+        self.bootstrapped && self.settled() && whole && self.members.len() > 2
     }
 
     /// Returns whether the pool matches the spec, ignoring the remains of nodes whose pods are
     /// stuck terminating.
-    pub fn as_declared(&self) -> bool {
+    pub fn matches_spec(&self) -> bool {
         let claims = self.claims.iter().filter(|(_, claim)| !claim.retired);
-        let tick = claims.filter(|(node, _)| !self.dead.contains(node)).count();
+        let tick = claims
+            .filter(|(node, _)| !self.stuck_nodes.contains(node))
+            .count();
         let pods = self.pods.iter();
-        let pods = pods.filter(|(node, _)| !self.dead.contains(node));
+        let pods = pods.filter(|(node, _)| !self.stuck_nodes.contains(node));
         self.factor == self.desired.replication_factor
             && self.members.len() == self.desired.replicas
             && pods.clone().count() == self.desired.replicas
             && tick == self.desired.replicas
-            && pods.clone().all(|(_, pod)| pod.hash == self.desired.hash)
+            && pods
+                .clone()
+                .all(|(_, pod)| pod.hash == self.desired.template_hash)
     }
 
     /// Returns whether the planner is done, or only waits for a pod that is stuck terminating.
-    pub fn at_rest(&self, step: &Step) -> bool {
+    pub fn is_idle(&self, step: &Step) -> bool {
         match step {
-            Step::Wait(_) => !self.dead.is_empty(),
+            Step::Wait(_) => !self.stuck_nodes.is_empty(),
             step => *step == Step::Done,
         }
     }

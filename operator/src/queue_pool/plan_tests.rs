@@ -15,7 +15,7 @@ mod model;
 /// An upper bound on the steps that any of these pools needs, including the model's own ticks.
 const STEPS_MAX: usize = 400;
 
-fn troubles() -> impl Strategy<Value = Vec<Fault>> {
+fn fault_sequences() -> impl Strategy<Value = Vec<Fault>> {
     let one = prop_oneof![
         6 => Just(Fault::None),
         2 => Just(Fault::OperatorDies),
@@ -24,8 +24,8 @@ fn troubles() -> impl Strategy<Value = Vec<Fault>> {
         1 => (1..9_u64).prop_map(Fault::Evicted),
         1 => (1..9_u64).prop_map(Fault::VolumeGone),
         1 => (1..9_u64).prop_map(Fault::StuckTerminating),
-        1 => (1..9_u64, 0..5_u8).prop_map(|(node, turns)| Fault::Ends(node, turns)),
-        1 => Just(Fault::AllEnd),
+        1 => (1..9_u64, 0..5_u8).prop_map(|(node, turns)| Fault::PodTerminates(node, turns)),
+        1 => Just(Fault::AllPodsTerminate),
         1 => (1..7_usize).prop_map(Fault::Scale),
         1 => prop_oneof![Just(1_usize), Just(3), Just(5)].prop_map(Fault::Copies),
         1 => (0..4_u8).prop_map(Fault::Image),
@@ -40,28 +40,28 @@ proptest! {
     fn pool_converges_after_any_faults(
         replicas in 1..7_usize,
         factor in prop_oneof![Just(1_usize), Just(3), Just(5)],
-        troubles in troubles(),
+        troubles in fault_sequences(),
     ) {
         let mut model = Model::new(replicas, factor);
         for trouble in &troubles {
             model.inject(trouble);
-            let seen = model.observe(matches!(trouble, Fault::QueueSilent));
-            let step = plan(&model.desired, &seen);
+            let observed = model.observe(matches!(trouble, Fault::QueueSilent));
+            let step = plan(&model.desired, &observed);
             if !matches!(trouble, Fault::OperatorDies) {
-                model.act(&step);
+                model.execute(&step);
             }
             model.tick();
         }
-        if model.desired.hash == BAD_IMAGE {
-            model.desired.hash = "good".into();
+        if model.desired.template_hash == BAD_IMAGE {
+            model.desired.template_hash = "good".into();
         }
         let mut last = Step::Done;
         for _ in 0..STEPS_MAX {
             last = plan(&model.desired, &model.observe(false));
-            if model.at_rest(&last) && model.as_declared() {
+            if model.is_idle(&last) && model.matches_spec() {
                 return Ok(());
             }
-            model.act(&last);
+            model.execute(&last);
             model.tick();
         }
         prop_assert!(false, "still {last:?} after {STEPS_MAX} steps");
@@ -69,11 +69,11 @@ proptest! {
 }
 
 /// Runs the planner until the pool is idle, and returns the steps taken.
-fn run(model: &mut Model) -> Vec<Step> {
+fn run_planner(model: &mut Model) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..60 {
         let step = plan(&model.desired, &model.observe(false));
-        model.act(&step);
+        model.execute(&step);
         model.tick();
         if !matches!(step, Step::Done | Step::Wait(_)) {
             steps.push(step);
@@ -83,11 +83,11 @@ fn run(model: &mut Model) -> Vec<Step> {
 }
 
 #[test]
-fn a_lost_disk_is_replaced_under_a_new_id_before_the_lost_node_goes() {
+fn lost_disk_is_replaced_with_new_id_before_node_removal() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
+    run_planner(&mut model);
     model.inject(&Fault::VolumeGone(2));
-    let steps = run(&mut model);
+    let steps = run_planner(&mut model);
     let expected = [
         Step::CreateClaim {
             node: 4,
@@ -105,17 +105,17 @@ fn a_lost_disk_is_replaced_under_a_new_id_before_the_lost_node_goes() {
 #[test]
 fn terminated_pods_are_replaced_while_queue_is_down() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
-    model.inject(&Fault::AllEnd);
+    run_planner(&mut model);
+    model.inject(&Fault::AllPodsTerminate);
     assert!(model.observe(false).queue.is_none());
     let next = plan(&model.desired, &model.observe(false));
-    assert_eq!(next, replaced([1, 2, 3]), "all in one look");
-    model.act(&next);
-    assert_eq!(run(&mut model), []);
-    assert!(model.as_declared() && model.observe(false).queue.is_some());
+    assert_eq!(next, replace_pods_step([1, 2, 3]), "all in one look");
+    model.execute(&next);
+    assert_eq!(run_planner(&mut model), []);
+    assert!(model.matches_spec() && model.observe(false).queue.is_some());
 }
 
-fn replaced<const N: usize>(nodes: [u64; N]) -> Step {
+fn replace_pods_step<const N: usize>(nodes: [u64; N]) -> Step {
     Step::ReplacePods {
         nodes: nodes.into(),
     }
@@ -126,26 +126,32 @@ fn pod_in_backoff_blocks_no_other_replacement() {
     let mut model = Model::new(3, 3);
     // Keep the node from being considered lost meanwhile.
     model.desired.replace_after_ms = None;
-    run(&mut model);
-    model.inject(&Fault::Ends(1, 3));
-    model.inject(&Fault::Ends(2, 0));
+    run_planner(&mut model);
+    model.inject(&Fault::PodTerminates(1, 3));
+    model.inject(&Fault::PodTerminates(2, 0));
     let next = plan(&model.desired, &model.observe(false));
-    assert_eq!(next, replaced([2]));
-    model.act(&next);
+    assert_eq!(next, replace_pods_step([2]));
+    model.execute(&next);
     let next = plan(&model.desired, &model.observe(false));
     assert!(matches!(next, Step::Wait(wait) if wait.contains("node 1 end soon")));
-    assert_eq!(run(&mut model), [replaced([1])]);
+    assert_eq!(run_planner(&mut model), [replace_pods_step([1])]);
 }
 
 #[test]
 fn draining_pool_keeps_its_nodes_running() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
-    model.inject(&Fault::AllEnd);
-    assert_eq!(plan_draining(&model.observe(false)), replaced([1, 2, 3]));
+    run_planner(&mut model);
+    model.inject(&Fault::AllPodsTerminate);
+    assert_eq!(
+        plan_draining(&model.observe(false)),
+        replace_pods_step([1, 2, 3])
+    );
     model.inject(&Fault::PodGone(2));
-    assert_eq!(plan_draining(&model.observe(false)), replaced([1, 3]));
-    model.act(&replaced([1, 3]));
+    assert_eq!(
+        plan_draining(&model.observe(false)),
+        replace_pods_step([1, 3])
+    );
+    model.execute(&replace_pods_step([1, 3]));
     assert_eq!(
         plan_draining(&model.observe(false)),
         Step::CreatePod { node: 2 }
@@ -157,21 +163,24 @@ fn draining_pool_keeps_its_nodes_running() {
 #[test]
 fn stuck_pod_blocks_neither_scaling_nor_upgrades() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
+    run_planner(&mut model);
     model.inject(&Fault::StuckTerminating(2));
-    run(&mut model);
-    assert!(model.as_declared(), "replaced: {:?}", model.members);
+    run_planner(&mut model);
+    assert!(model.matches_spec(), "replaced: {:?}", model.members);
     model.inject(&Fault::Scale(4));
-    run(&mut model);
+    run_planner(&mut model);
     model.inject(&Fault::Image(1));
-    run(&mut model);
-    assert!(model.as_declared(), "it goes on: {:?}", model.members);
-    let seen = model.observe(false);
-    let wait = plan(&model.desired, &seen);
-    assert_eq!(wait, Step::Wait(termination_message(2, &seen.pods[&2])));
-    assert!(!seen.claims[&2].retired, "its pod may still write there");
+    run_planner(&mut model);
+    assert!(model.matches_spec(), "it goes on: {:?}", model.members);
+    let observed = model.observe(false);
+    let wait = plan(&model.desired, &observed);
+    assert_eq!(wait, Step::Wait(termination_message(2, &observed.pods[&2])));
+    assert!(
+        !observed.claims[&2].retired,
+        "its pod may still write there"
+    );
     model.inject(&Fault::PodGone(2));
-    assert_eq!(run(&mut model), [Step::Retire { node: 2 }]);
+    assert_eq!(run_planner(&mut model), [Step::Retire { node: 2 }]);
 }
 
 /// The new node's pod was scheduled to a machine that died. Another node is added, and the first is
@@ -179,21 +188,21 @@ fn stuck_pod_blocks_neither_scaling_nor_upgrades() {
 #[test]
 fn a_new_node_whose_pod_never_ends_is_not_waited_for() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
+    run_planner(&mut model);
     model.inject(&Fault::Unschedulable(3));
     model.inject(&Fault::Scale(4));
     while !model.observe(false).pods.contains_key(&4) {
         let step = plan(&model.desired, &model.observe(false));
-        model.act(&step);
+        model.execute(&step);
     }
     model.inject(&Fault::StuckTerminating(4));
-    run(&mut model);
-    assert!(model.as_declared(), "5 came: {:?}", model.members);
+    run_planner(&mut model);
+    assert!(model.matches_spec(), "5 came: {:?}", model.members);
     model.inject(&Fault::Image(1));
-    run(&mut model);
-    assert!(model.as_declared(), "it goes on: {:?}", model.members);
+    run_planner(&mut model);
+    assert!(model.matches_spec(), "it goes on: {:?}", model.members);
     model.inject(&Fault::PodGone(4));
-    assert_eq!(run(&mut model), [Step::Retire { node: 4 }]);
+    assert_eq!(run_planner(&mut model), [Step::Retire { node: 4 }]);
 }
 
 /// One machine has died and the other two nodes have a broken image. Their pods are still
@@ -201,12 +210,12 @@ fn a_new_node_whose_pod_never_ends_is_not_waited_for() {
 #[test]
 fn overdue_pod_does_not_block_replacing_broken_ones() {
     let desired = Model::new(3, 3).desired;
-    let mut seen = outdated(false);
-    let dead = seen.pods.get_mut(&2).expect("there");
+    let mut observed = outdated_unready_pool(false);
+    let dead = observed.pods.get_mut(&2).expect("there");
     (dead.running, dead.terminating) = (true, true);
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
-    seen.pods.get_mut(&2).expect("there").overdue = true;
-    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 1 });
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
+    observed.pods.get_mut(&2).expect("there").overdue = true;
+    assert_eq!(plan(&desired, &observed), Step::DeletePod { node: 1 });
 }
 
 #[test]
@@ -214,17 +223,21 @@ fn scale_down_removes_newest_node_of_fullest_zone() {
     let mut model = Model::new(4, 3);
     for _ in 0..60 {
         let step = plan(&model.desired, &model.observe(false));
-        model.act(&step);
+        model.execute(&step);
         model.tick();
     }
     model.desired.replicas = 3;
-    let mut seen = model.observe(false);
-    let queue = seen.queue.as_mut().expect("it answers");
+    let mut observed = model.observe(false);
+    let queue = observed.queue.as_mut().expect("it answers");
     for (node, crowd) in [(1, 1), (2, 2), (3, 2), (4, 1)] {
-        queue.members.get_mut(&node).expect("a member").in_zone = crowd;
+        queue
+            .members
+            .get_mut(&node)
+            .expect("a member")
+            .nodes_in_zone = crowd;
     }
     assert_eq!(
-        plan(&model.desired, &seen),
+        plan(&model.desired, &observed),
         Step::RemoveNode { node: 3 },
         "4 would leave two in one zone and none in its own"
     );
@@ -240,15 +253,15 @@ fn lost_initial_disk_is_not_recreated() {
         used: true,
         retired: false,
     };
-    let seen = Observed {
+    let observed = ObservedState {
         claims: BTreeMap::from([(2, claim)]),
-        ..Observed::default()
+        ..ObservedState::default()
     };
-    assert_eq!(plan(&model.desired, &seen), Step::CreatePod { node: 2 });
+    assert_eq!(plan(&model.desired, &observed), Step::CreatePod { node: 2 });
 }
 
 /// Returns three unready nodes with an outdated image.
-fn outdated(runs: bool) -> Observed {
+fn outdated_unready_pool(runs: bool) -> ObservedState {
     let pod = |hash: &str, runs| Pod {
         hash: hash.into(),
         running: runs,
@@ -262,7 +275,7 @@ fn outdated(runs: bool) -> Observed {
         used: true,
         retired: false,
     };
-    Observed {
+    ObservedState {
         claims: (1..=3).map(|node| (node, claim.clone())).collect(),
         pods: (1..=3).map(|node| (node, pod("old", runs))).collect(),
         queue: None,
@@ -270,46 +283,46 @@ fn outdated(runs: bool) -> Observed {
 }
 
 #[test]
-fn while_a_group_has_no_leader_no_pod_is_taken_for_broken() {
+fn unready_pods_are_not_deleted_while_a_group_has_no_leader() {
     let desired = Model::new(3, 3).desired;
-    let mut seen = outdated(true);
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
+    let mut observed = outdated_unready_pool(true);
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
     let members = (1..=3).map(|node| (node, Member::default()));
-    seen.queue = Some(Queue {
+    observed.queue = Some(Queue {
         members: members.collect(),
         highest_node: 3,
         replication_factor: 3,
-        leaderless: 1,
+        leaderless_groups: 1,
         settled: false,
     });
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
     // A pod is deleted if the others are healthy, or the queue already works without it.
-    let mut well = seen.clone();
+    let mut well = observed.clone();
     for node in [1, 3] {
         well.pods.get_mut(&node).expect("there").ready = true;
     }
     assert_eq!(plan(&desired, &well), Step::DeletePod { node: 2 });
-    let queue = seen.queue.as_mut().expect("it answers");
+    let queue = observed.queue.as_mut().expect("it answers");
     queue.members.get_mut(&3).expect("there").silent_ms = SILENT_AFTER_MS;
-    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 3 });
+    assert_eq!(plan(&desired, &observed), Step::DeletePod { node: 3 });
 }
 
 #[test]
 fn never_started_pods_are_replaced_one_at_a_time() {
     let desired = Model::new(3, 3).desired;
-    let mut seen = outdated(false);
-    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 1 });
-    seen.pods.get_mut(&1).expect("there").terminating = true;
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
+    let mut observed = outdated_unready_pool(false);
+    assert_eq!(plan(&desired, &observed), Step::DeletePod { node: 1 });
+    observed.pods.get_mut(&1).expect("there").terminating = true;
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
     let new = Pod {
-        hash: desired.hash.clone(),
+        hash: desired.template_hash.clone(),
         terminating: false,
-        ..seen.pods[&1].clone()
+        ..observed.pods[&1].clone()
     };
-    seen.pods.insert(1, new);
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
-    seen.pods.get_mut(&1).expect("there").running = true;
-    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 2 });
+    observed.pods.insert(1, new);
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
+    observed.pods.get_mut(&1).expect("there").running = true;
+    assert_eq!(plan(&desired, &observed), Step::DeletePod { node: 2 });
 }
 
 /// Three nodes, and a requested fourth that cannot be scheduled.
@@ -320,7 +333,7 @@ fn unschedulable_scale_up_can_be_reverted() {
         let go_on = |model: &mut Model, turns: usize| {
             for _ in 0..turns {
                 let step = plan(&model.desired, &model.observe(false));
-                model.act(&step);
+                model.execute(&step);
                 model.tick();
             }
         };
@@ -335,7 +348,7 @@ fn unschedulable_scale_up_can_be_reverted() {
         model.inject(&Fault::Scale(3));
         go_on(&mut model, 20);
         assert!(
-            model.as_declared(),
+            model.matches_spec(),
             "after {turns} turns: {:?}",
             model.members
         );
@@ -343,67 +356,74 @@ fn unschedulable_scale_up_can_be_reverted() {
 }
 
 #[test]
-fn a_queue_whose_volumes_are_all_gone_is_not_begun_anew() {
+fn queue_that_lost_all_volumes_is_not_bootstrapped_again() {
     let mut model = Model::new(3, 3);
     model.desired.bootstrapped = true;
-    let nothing = Observed::default();
+    let nothing = ObservedState::default();
     assert!(matches!(plan(&model.desired, &nothing), Step::Wait(_)));
     model.desired.bootstrapped = false;
     let queue = Queue {
         highest_node: 3,
         ..Queue::default()
     };
-    let seen = Observed {
+    let observed = ObservedState {
         queue: Some(queue),
-        ..Observed::default()
+        ..ObservedState::default()
     };
-    assert!(matches!(plan(&model.desired, &seen), Step::Wait(_)));
+    assert!(matches!(plan(&model.desired, &observed), Step::Wait(_)));
 }
 
 #[test]
 fn outside_a_window_only_broken_pods_are_replaced_and_scaling_goes_on() {
     let mut model = Model::new(3, 3);
-    run(&mut model);
-    model.desired.hash = "next".into();
+    run_planner(&mut model);
+    model.desired.template_hash = "next".into();
     model.desired.may_restart = false;
-    assert!(run(&mut model).is_empty());
-    let mut seen = model.observe(false);
-    seen.pods.get_mut(&2).unwrap().ready = false;
-    assert_eq!(plan(&model.desired, &seen), Step::DeletePod { node: 2 });
+    assert!(run_planner(&mut model).is_empty());
+    let mut observed = model.observe(false);
+    observed.pods.get_mut(&2).unwrap().ready = false;
+    assert_eq!(plan(&model.desired, &observed), Step::DeletePod { node: 2 });
     model.desired.replicas = 4;
-    assert!(run(&mut model).contains(&Step::AddNode { node: 4 }));
+    assert!(run_planner(&mut model).contains(&Step::AddNode { node: 4 }));
     model.desired.may_restart = true;
-    assert!(run(&mut model).contains(&Step::DeletePod { node: 1 }));
+    assert!(run_planner(&mut model).contains(&Step::DeletePod { node: 1 }));
 }
 
 #[test]
-fn a_node_with_a_small_volume_leaves_first_then_one_that_shares_its_machine() {
+fn scale_down_prefers_undersized_volume_then_shared_machine() {
     let mut model = Model::new(4, 3);
-    run(&mut model);
+    run_planner(&mut model);
     model.desired.replicas = 3;
-    let mut seen = model.observe(false);
-    for (node, member) in &mut seen.queue.as_mut().unwrap().members {
-        member.on_machine = if *node <= 2 { 2 } else { 1 };
+    let mut observed = model.observe(false);
+    for (node, member) in &mut observed.queue.as_mut().unwrap().members {
+        member.nodes_on_machine = if *node <= 2 { 2 } else { 1 };
     }
-    assert_eq!(plan(&model.desired, &seen), Step::RemoveNode { node: 2 });
+    assert_eq!(
+        plan(&model.desired, &observed),
+        Step::RemoveNode { node: 2 }
+    );
     model.desired.undersized.insert(3);
-    assert_eq!(plan(&model.desired, &seen), Step::RemoveNode { node: 3 });
+    assert_eq!(
+        plan(&model.desired, &observed),
+        Step::RemoveNode { node: 3 }
+    );
 }
 
 #[test]
 fn nodes_whose_claims_are_being_deleted_are_replaced_before_their_pods_end() {
     for copies in [1, 3] {
         let mut model = Model::new(copies, copies);
-        run(&mut model);
-        model.desired.losing_claims = model.members.keys().copied().collect();
-        // A rollout would end their pods, and the volumes with them.
-        model.desired.hash = "b".into();
+        run_planner(&mut model);
+        model.desired.deleting_claims = model.members.keys().copied().collect();
+        // Also change the template. The rollout must not delete these pods, because their volumes
+        // would be deleted with them.
+        model.desired.template_hash = "b".into();
         for _ in 0..STEPS_MAX {
             let step = plan(&model.desired, &model.observe(false));
             if let Step::DeletePod { node } = &step {
                 assert!(!model.members.contains_key(node), "{step:?}");
             }
-            model.act(&step);
+            model.execute(&step);
             model.tick();
         }
         assert_eq!(model.members.len(), copies);
@@ -414,11 +434,11 @@ fn nodes_whose_claims_are_being_deleted_are_replaced_before_their_pods_end() {
 #[test]
 fn a_broken_pod_is_not_restarted_while_its_claim_is_being_deleted() {
     let mut desired = Model::new(3, 3).desired;
-    let mut seen = outdated(true);
+    let mut observed = outdated_unready_pool(true);
     for node in [1, 3] {
-        seen.pods.get_mut(&node).expect("there").ready = true;
+        observed.pods.get_mut(&node).expect("there").ready = true;
     }
-    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 2 });
-    desired.losing_claims.insert(2);
-    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
+    assert_eq!(plan(&desired, &observed), Step::DeletePod { node: 2 });
+    desired.deleting_claims.insert(2);
+    assert!(matches!(plan(&desired, &observed), Step::Wait(_)));
 }

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The desired state of a queue pool.
 #[derive(Clone, Debug)]
-pub struct Desired {
+pub struct DesiredState {
     /// The number of queue nodes.
     pub replicas: usize,
-    /// Replicas of each group. This is also the number of initial nodes.
+    /// Replicas of each Raft group. This is also the number of initial nodes.
     pub replication_factor: usize,
     /// The hash of the desired pod template.
-    pub hash: String,
+    pub template_hash: String,
     /// Whether the queue has had members before.
     pub bootstrapped: bool,
     /// A node without a ready pod is lost after this many milliseconds of silence. `None` means
@@ -19,14 +19,14 @@ pub struct Desired {
     /// Nodes whose volumes are smaller than declared. They are removed first.
     pub undersized: BTreeSet<u64>,
     /// Nodes whose claims are being deleted: they are replaced while they can still hand over mail.
-    pub losing_claims: BTreeSet<u64>,
+    pub deleting_claims: BTreeSet<u64>,
     /// Whether the maintenance windows allow restarting healthy pods.
     pub may_restart: bool,
 }
 
 /// The observed state of a queue pool.
 #[derive(Clone, Debug, Default)]
-pub struct Observed {
+pub struct ObservedState {
     /// Volume claims by node id, including retired ones.
     pub claims: BTreeMap<u64, Claim>,
     /// Pods by node id.
@@ -35,7 +35,7 @@ pub struct Observed {
     pub queue: Option<Queue>,
 }
 
-/// A volume claim.
+/// The planner's view of a queue node's PersistentVolumeClaim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The ids of all initial nodes, if this claim belongs to one of them.
@@ -46,7 +46,7 @@ pub struct Claim {
     pub retired: bool,
 }
 
-/// A pod.
+/// The planner's view of a queue node's pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// The hash of the template that the pod was created from.
@@ -74,9 +74,9 @@ pub struct Queue {
     pub highest_node: u64,
     /// The replication factor that the queue has or is moving to.
     pub replication_factor: usize,
-    /// The number of groups without a leader.
-    pub leaderless: usize,
-    /// Whether every group is at its target placement, with all replicas in sync.
+    /// The number of Raft groups without a leader.
+    pub leaderless_groups: usize,
+    /// Whether every Raft group is at its target placement, with all replicas in sync.
     pub settled: bool,
 }
 
@@ -89,15 +89,15 @@ pub struct Member {
     pub joining: bool,
     /// Whether the node was asked to hand over its leaderships.
     pub avoids_leadership: bool,
-    /// The number of groups that the node leads.
-    pub leads: u32,
+    /// The number of Raft groups that the node leads.
+    pub led_groups: u32,
     /// Time since the node last reported, in milliseconds.
     pub silent_ms: u64,
     /// The number of nodes in this node's zone, including itself. Without zones, this counts all
     /// nodes.
-    pub in_zone: usize,
+    pub nodes_in_zone: usize,
     /// The number of nodes on this node's machine, including itself.
-    pub on_machine: usize,
+    pub nodes_on_machine: usize,
 }
 
 /// The planner's next action.
@@ -111,10 +111,10 @@ pub enum Step {
     CreateClaim {
         /// The node that the claim is for.
         node: u64,
-        /// See [`Claim::initial`].
+        /// The ids of all initial nodes, if this node is one of them. See [`Claim::initial`].
         initial: Option<BTreeSet<u64>>,
     },
-    /// Mark a claim as used, then create its pod.
+    /// Annotate the node's volume claim as used, then create its pod.
     CreatePod {
         /// The node that the pod is for.
         node: u64,
@@ -150,7 +150,7 @@ pub enum Step {
         /// The node whose pod is deleted.
         node: u64,
     },
-    /// Delete or mark the claim of a node that has left the queue.
+    /// Delete the volume claim of a node that has left the queue, or annotate it as retired.
     Retire {
         /// The node whose claim is retired.
         node: u64,

@@ -9,16 +9,16 @@ use kube::runtime::controller::Action;
 use resource::{Groups, Member, MemberState, Operation, OperationType, QueuePool, QueuePoolStatus};
 use serde_json::json;
 
-use super::ask::{MemberStage, Node, QueueReport};
 use super::build::PoolInputs;
 use super::health;
 use super::observe::PoolSnapshot;
 use super::plan::Step;
+use super::query::{MemberStage, Node, QueueReport};
 use crate::conditions::{Conditions, Reason, has_message};
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, PoolName};
-use crate::pool::refusal::Refusal;
+use crate::pool::rejection::ApiRejection;
 use crate::ssa::Controller;
 
 const CONDITIONS: [&str; 6] = [
@@ -46,7 +46,7 @@ pub async fn write_blocked(
         warn_once(context, pool, text).await;
     }
     let status = blocked_status(pool, name, refused, held, Timestamp::now());
-    put(context, name, &status).await?;
+    apply_pool_status(context, name, &status).await?;
     Ok(Action::requeue(BLOCKED_INTERVAL))
 }
 
@@ -65,7 +65,8 @@ fn blocked_status(
         conditions.set("Accepted", false, reason, text.clone());
         if reason != Reason::Paused {
             conditions.set("Ready", false, reason, text);
-            // This result applies regardless of the cluster's spec.
+            // Clear the observed cluster generation, because this rejection applies regardless of
+            // the cluster's spec.
             status.observed_cluster_generation = None;
         }
     } else if let Some(text) = held {
@@ -85,7 +86,9 @@ fn blocked_status(
 async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
     let mut old = pool.status.iter().flat_map(|status| &status.conditions);
     if !old.any(|old| old.type_ == "ScaleBlocked" && has_message(old, text)) {
-        context.warn(pool, "ScaleBlocked", text.to_owned()).await;
+        context
+            .publish_warning(pool, "ScaleBlocked", text.to_owned())
+            .await;
     }
 }
 
@@ -106,19 +109,19 @@ pub struct ReconcileReport<'a> {
     /// Why restarts wait for a maintenance window.
     pub window_closed: Option<String>,
     /// The API server's rejection, if any.
-    pub rejected: Option<&'a Refusal>,
+    pub rejected: Option<&'a ApiRejection>,
 }
 
 /// Writes the pool's status from the snapshot and the reconcile's results.
 pub async fn write(
     context: &Context,
-    parts: &PoolInputs<'_>,
-    seen: &PoolSnapshot,
+    inputs: &PoolInputs<'_>,
+    snapshot: &PoolSnapshot,
     report: ReconcileReport<'_>,
 ) -> Result<(), Error> {
     let ReconcileReport {
         step,
-        cert_expiries: ends,
+        cert_expiries,
         lost,
         unreachable,
         refusal,
@@ -126,20 +129,22 @@ pub async fn write(
         window_closed,
         rejected,
     } = report;
-    let before = parts.pool.status.clone().unwrap_or_default();
-    let generation = parts.pool.metadata.generation;
+    let before = inputs.pool.status.clone().unwrap_or_default();
+    let generation = inputs.pool.metadata.generation;
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
-    let groups = seen.answer.as_ref();
-    let groups = groups.map(|answer| groups_of(answer, parts.pool.spec.shards));
+    let groups = snapshot.queue_report.as_ref();
+    let groups = groups.map(|queue_report| summarize_groups(queue_report, inputs.pool.spec.shards));
     // Always report quorum health first.
     set_quorum(groups.as_ref(), unreachable, &mut conditions);
     if let Some(rejected) = rejected {
-        rejected.warn(context, parts.pool, &before.conditions).await;
+        rejected
+            .warn(context, inputs.pool, &before.conditions)
+            .await;
     }
     set_progress(step, rejected, &mut conditions);
     match refusal {
         Some(text) => {
-            warn_once(context, parts.pool, &text).await;
+            warn_once(context, inputs.pool, &text).await;
             conditions.set("ScaleBlocked", true, Reason::RefusedByQueue, text);
         }
         None => conditions.set(
@@ -149,20 +154,25 @@ pub async fn write(
             "no change is refused",
         ),
     }
-    let ready = seen.observed.pods.values().filter(|pod| pod.ready).count();
-    health::readiness(parts, seen, step, window_closed, &mut conditions);
+    let ready = snapshot
+        .observed
+        .pods
+        .values()
+        .filter(|pod| pod.ready)
+        .count();
+    health::set_readiness(inputs, snapshot, step, window_closed, &mut conditions);
     if let Some(text) = volume {
         conditions.set("Ready", false, Reason::VolumeCannotGrow, text);
     } else if let Some(rejected) = rejected {
         conditions.set("Ready", false, rejected.reason, &rejected.text);
     }
-    if let Some(answer) = &seen.answer {
-        health::report_spread(answer, &mut conditions);
+    if let Some(queue_report) = &snapshot.queue_report {
+        health::report_spread(queue_report, &mut conditions);
     }
     conditions.summarize();
-    health::report_deleted_claims(parts, seen, &mut conditions);
-    let hash = super::build::hash(parts);
-    let updated = seen
+    health::report_deleted_claims(inputs, snapshot, &mut conditions);
+    let hash = super::build::template_hash(inputs);
+    let updated = snapshot
         .observed
         .pods
         .values()
@@ -170,48 +180,54 @@ pub async fn write(
         .count();
     let status = QueuePoolStatus {
         observed_generation: generation,
-        observed_cluster_generation: parts.cluster.metadata.generation,
+        observed_cluster_generation: inputs.cluster.metadata.generation,
         conditions: conditions.finish(&CONDITIONS),
         // Keep the previous count while the queue does not respond.
-        replicas: match &seen.observed.queue {
-            Some(queue) => count(queue.members.len()),
+        replicas: match &snapshot.observed.queue {
+            Some(queue) => saturating_i32(queue.members.len()),
             None => before.replicas,
         },
-        ready_replicas: count(ready),
-        updated_replicas: count(updated),
-        selector: parts.name.selector_text(),
-        cluster_id: Some(parts.cluster_id.to_owned()),
-        members: match &seen.answer {
-            Some(answer) if answer.overview.is_some() => members(parts, answer, ends, lost),
+        ready_replicas: saturating_i32(ready),
+        updated_replicas: saturating_i32(updated),
+        selector: inputs.pool_name.selector_text(),
+        cluster_id: Some(inputs.cluster_id.to_owned()),
+        members: match &snapshot.queue_report {
+            Some(queue_report) if queue_report.overview.is_some() => {
+                members(inputs, queue_report, cert_expiries, lost)
+            }
             _ => before.members.clone(),
         },
         groups,
-        operation: operation(step, before.operation.as_ref()),
+        operation: current_operation(step, before.operation.as_ref()),
     };
-    put(context, parts.name, &status).await
+    apply_pool_status(context, inputs.pool_name, &status).await
 }
 
-async fn put(context: &Context, name: &PoolName, status: &QueuePoolStatus) -> Result<(), Error> {
+async fn apply_pool_status(
+    context: &Context,
+    name: &PoolName,
+    status: &QueuePoolStatus,
+) -> Result<(), Error> {
     let api: Api<QueuePool> = Api::namespaced(context.client.clone(), &name.namespace);
     crate::pool::status::write(&api, Controller::QueuePool, &name.pool, json!(status)).await?;
     Ok(())
 }
 
-fn count(number: usize) -> i32 {
+fn saturating_i32(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
 /// Summarizes the Raft groups. Without a control group leader, nodes report only the groups they
 /// hold. The total then comes from the spec, and unreported groups count as leaderless.
-fn groups_of(answer: &QueueReport, shards: i32) -> Groups {
-    let total = match answer.overview {
-        Some(_) => count(answer.groups),
-        None => count(answer.groups).max(shards.saturating_add(1)),
+fn summarize_groups(queue_report: &QueueReport, shards: i32) -> Groups {
+    let total = match queue_report.overview {
+        Some(_) => saturating_i32(queue_report.groups),
+        None => saturating_i32(queue_report.groups).max(shards.saturating_add(1)),
     };
     Groups {
         total,
-        with_leader: count(answer.with_leader),
-        fully_replicated: count(answer.in_sync),
+        with_leader: saturating_i32(queue_report.groups_with_leader),
+        fully_replicated: saturating_i32(queue_report.groups_in_sync),
     }
 }
 
@@ -233,14 +249,14 @@ fn set_quorum(
         }
         (None, detail) => {
             let text = detail.unwrap_or_else(|| "not asked yet".into());
-            conditions.unknown("QuorumHealthy", Reason::QueueUnreachable, text);
+            conditions.set_unknown("QuorumHealthy", Reason::QueueUnreachable, text);
         }
     }
 }
 
 /// Sets `Accepted` and `Progressing`. The API server may block progress because of the spec
 /// or something external, such as a quota.
-fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions<'_>) {
+fn set_progress(step: &Step, rejected: Option<&ApiRejection>, conditions: &mut Conditions<'_>) {
     let wrong = rejected.filter(|rejected| rejected.reason == Reason::Invalid);
     match wrong {
         Some(wrong) => conditions.set("Accepted", false, wrong.reason, wrong.text.clone()),
@@ -259,7 +275,7 @@ fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Condit
 
 /// Maps a node's stage to its status value. A silent node is `Lost` only when it is being
 /// replaced.
-fn state(stage: MemberStage, lost: bool) -> MemberState {
+fn member_state(stage: MemberStage, lost: bool) -> MemberState {
     match stage {
         MemberStage::Joining => MemberState::Joining,
         MemberStage::Leaving => MemberState::Leaving,
@@ -270,26 +286,26 @@ fn state(stage: MemberStage, lost: bool) -> MemberState {
 }
 
 fn members(
-    parts: &PoolInputs<'_>,
-    answer: &QueueReport,
-    ends: &BTreeMap<u64, Timestamp>,
+    inputs: &PoolInputs<'_>,
+    queue_report: &QueueReport,
+    cert_expiries: &BTreeMap<u64, Timestamp>,
     lost: &[u64],
 ) -> Vec<Member> {
     let known = |node: &Node| !node.version.is_empty();
-    answer
+    queue_report
         .nodes
         .iter()
         .map(|(id, node)| Member {
             node_id: i64::try_from(*id).unwrap_or(i64::MAX),
-            pod_name: names::queue_pod(&parts.name.pool, *id),
-            pvc_name: names::queue_claim(&parts.name.pool, *id),
+            pod_name: names::queue_pod(&inputs.pool_name.pool, *id),
+            pvc_name: names::queue_claim(&inputs.pool_name.pool, *id),
             zone: (!node.zone.is_empty()).then(|| node.zone.clone()),
             machine: (!node.machine.is_empty()).then(|| node.machine.clone()),
-            state: state(node.stage, lost.contains(id)),
-            groups: known(node).then(|| count(node.groups)),
-            leads: known(node).then(|| count(node.leads)),
+            state: member_state(node.stage, lost.contains(id)),
+            groups: known(node).then(|| saturating_i32(node.replica_count)),
+            leads: known(node).then(|| saturating_i32(node.led_groups)),
             version: known(node).then(|| node.version.clone()),
-            certificate_not_after: ends.get(id).map(Timestamp::to_string),
+            certificate_not_after: cert_expiries.get(id).map(Timestamp::to_string),
         })
         .collect()
 }
@@ -315,7 +331,7 @@ pub fn describe_step(step: &Step) -> String {
     }
 }
 
-fn operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
+fn current_operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
     let (type_, node) = match step {
         Step::Done => return None,
         // A wait belongs to the operation already in progress.
@@ -363,11 +379,14 @@ mod tests {
 
     use super::*;
     use crate::conditions::find;
-    use crate::queue_pool::ask::Overview;
+    use crate::queue_pool::query::Overview;
 
-    fn reported(say: impl FnOnce(&mut Conditions<'_>), type_: &str) -> (ConditionStatus, String) {
+    fn reported_condition(
+        set_conditions: impl FnOnce(&mut Conditions<'_>),
+        type_: &str,
+    ) -> (ConditionStatus, String) {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        say(&mut conditions);
+        set_conditions(&mut conditions);
         let all = conditions.finish(&[]);
         let one = find(&all, type_).expect("it is said");
         (one.status, format!("{}: {}", one.reason, one.message))
@@ -375,18 +394,18 @@ mod tests {
 
     #[test]
     fn leaderless_control_group_is_reported_as_unhealthy() {
-        let mut answer = QueueReport {
+        let mut queue_report = QueueReport {
             groups: 3,
-            with_leader: 2,
-            in_sync: 2,
+            groups_with_leader: 2,
+            groups_in_sync: 2,
             overview: None,
             ..QueueReport::default()
         };
-        let alone = groups_of(&answer, 16);
+        let alone = summarize_groups(&queue_report, 16);
         assert_eq!((alone.total, alone.with_leader), (17, 2));
         let quorum_of = |groups: Option<&Groups>| {
             let detail = groups.is_none().then(|| "no queue node runs".to_owned());
-            reported(
+            reported_condition(
                 |conditions| set_quorum(groups, detail, conditions),
                 "QuorumHealthy",
             )
@@ -394,8 +413,8 @@ mod tests {
         let (status, text) = quorum_of(Some(&alone));
         assert_eq!(status, ConditionStatus::False);
         assert_eq!(text, "GroupsWithoutLeader: 15 of 17 groups have no leader");
-        answer.overview = Some(Overview::default());
-        assert_eq!(groups_of(&answer, 16).total, 3);
+        queue_report.overview = Some(Overview::default());
+        assert_eq!(summarize_groups(&queue_report, 16).total, 3);
         let (status, text) = quorum_of(None);
         assert_eq!(status, ConditionStatus::Unknown);
         assert_eq!(text, "QueueUnreachable: no queue node runs");
@@ -410,9 +429,9 @@ mod tests {
         let gone = (Reason::ClusterNotFound, "there is no RelayCluster a".into());
         for refused in [None, Some(gone)] {
             let status = blocked_status(&pool, &name, refused, Some("why"), Timestamp::UNIX_EPOCH);
-            let said = find(&status.conditions, "ScaleBlocked").expect("it is said");
+            let condition = find(&status.conditions, "ScaleBlocked").expect("it is said");
             assert_eq!(
-                (said.status, &*said.message),
+                (condition.status, &*condition.message),
                 (ConditionStatus::True, "why")
             );
         }
@@ -420,20 +439,26 @@ mod tests {
 
     #[test]
     fn a_node_is_lost_only_when_another_takes_its_place() {
-        assert_eq!(state(MemberStage::Silent, false), MemberState::Silent);
-        assert_eq!(state(MemberStage::Silent, true), MemberState::Lost);
-        assert_eq!(state(MemberStage::Leaving, true), MemberState::Leaving);
+        assert_eq!(
+            member_state(MemberStage::Silent, false),
+            MemberState::Silent
+        );
+        assert_eq!(member_state(MemberStage::Silent, true), MemberState::Lost);
+        assert_eq!(
+            member_state(MemberStage::Leaving, true),
+            MemberState::Leaving
+        );
     }
 
     #[test]
     fn api_server_rejection_appears_in_status() {
-        let refusal = |reason| Refusal {
+        let refusal = |reason| ApiRejection {
             reason,
             text: "the API server refuses it: why".into(),
         };
         let step = Step::CreatePod { node: 4 };
-        let report = |rejected: Option<&Refusal>, type_: &str| {
-            let (status, _) = reported(
+        let report = |rejected: Option<&ApiRejection>, type_: &str| {
+            let (status, _) = reported_condition(
                 |conditions| set_progress(&step, rejected, conditions),
                 type_,
             );

@@ -15,7 +15,7 @@ pub struct MemoryStorage {
     hard_state: HardState,
     members: ConfState,
     /// Index and term of the entry before the first.
-    before: (u64, u64),
+    last_compacted: (u64, u64),
     entries: VecDeque<Entry>,
 }
 
@@ -25,7 +25,7 @@ impl MemoryStorage {
         MemoryStorage {
             hard_state: HardState::default(),
             members: ConfState::from((voters.collect::<Vec<_>>(), Vec::new())),
-            before: (0, 0),
+            last_compacted: (0, 0),
             entries: VecDeque::new(),
         }
     }
@@ -33,7 +33,7 @@ impl MemoryStorage {
     /// Appends entries, replacing any at the same or later indexes.
     pub fn append(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
-            let kept = first.index.saturating_sub(self.before.0 + 1);
+            let kept = first.index.saturating_sub(self.last_compacted.0 + 1);
             self.entries.truncate(kept as usize);
             self.entries.extend(entries.iter().cloned());
         }
@@ -47,20 +47,22 @@ impl MemoryStorage {
     /// Discards entries up to `index`.
     pub fn compact(&mut self, index: u64) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
-            self.before = (entry.index, entry.term);
+            self.last_compacted = (entry.index, entry.term);
         }
     }
 
     /// Returns the index and term of the last discarded entry.
     pub fn last_compacted(&self) -> (u64, u64) {
-        self.before
+        self.last_compacted
     }
 
-    fn at(&self, index: u64) -> raft::Result<&Entry> {
-        if index <= self.before.0 {
+    fn entry_at(&self, index: u64) -> raft::Result<&Entry> {
+        if index <= self.last_compacted.0 {
             return Err(StorageError::Compacted.into());
         }
-        let entry = self.entries.get((index - self.before.0 - 1) as usize);
+        let entry = self
+            .entries
+            .get((index - self.last_compacted.0 - 1) as usize);
         entry.ok_or_else(|| StorageError::Unavailable.into())
     }
 }
@@ -83,7 +85,7 @@ impl Storage for MemoryStorage {
         let most = max_size.into().unwrap_or(u64::MAX);
         let (mut found, mut size) = (Vec::new(), 0);
         for index in low..high {
-            let entry = self.at(index)?;
+            let entry = self.entry_at(index)?;
             size += entry.data.len() as u64 + ENTRY_OVERHEAD;
             if size > most && !found.is_empty() {
                 break;
@@ -94,22 +96,23 @@ impl Storage for MemoryStorage {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.before.0 {
-            return Ok(self.before.1);
+        if index == self.last_compacted.0 {
+            return Ok(self.last_compacted.1);
         }
-        self.at(index).map(|entry| entry.term)
+        self.entry_at(index).map(|entry| entry.term)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.last_compacted.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + self.entries.len() as u64)
+        Ok(self.last_compacted.0 + self.entries.len() as u64)
     }
 
     fn snapshot(&self, _index: u64, _to: u64) -> raft::Result<Snapshot> {
-        // This workload never leaves a follower that far behind. Raft retries later.
+        // This workload never leaves a follower far enough behind to need a snapshot. Raft retries
+        // later.
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }

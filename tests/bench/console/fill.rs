@@ -16,19 +16,20 @@ use rpc::client::{AppendResult, QueueClient};
 use super::{Options, SHARDS, TIMEOUT};
 use crate::KeepRunning;
 
-/// Seven days less an hour, so that nothing expires during the run.
+/// Age of the oldest generated message, in milliseconds: seven days less an hour, so that nothing
+/// expires during the run.
 const AGE_MS: u64 = 167 * 3_600_000;
-/// Messages between syncs, so that the store's buffer never overflows.
+/// Messages written between syncs of the history store, so that its buffer never overflows.
 const SYNC_MESSAGES: u64 = 10_000;
 /// The number of concurrent appends.
 const IN_FLIGHT: u64 = 256;
 
-/// Writes two events for each finished message, without the state machine that makes
-/// `history::week` take minutes. Returns an event of the oldest message.
+/// Fills the history store with two events for each finished message, bypassing the state machine
+/// that makes `history::week` take minutes. Returns an event of the oldest message.
 ///
-/// The store ignores entries that it already has. So the events take only half as many entries as
-/// [`queue()`] will append, and the node records mail again by the time it is measured.
-pub fn history(directory: &Path, options: &Options, go_on: &KeepRunning) -> Result<Event> {
+/// The store ignores log entries that it already has. So the events use only half as many entries
+/// as [`queue()`] will append, and the node records mail again by the time it is measured.
+pub fn history(directory: &Path, options: &Options, keep_running: &KeepRunning) -> Result<Event> {
     std::fs::remove_dir_all(directory)?;
     let store = Store::open(directory)?;
     let entries = (options.appends() / u64::from(SHARDS) / 2).max(1);
@@ -87,7 +88,7 @@ pub fn history(directory: &Path, options: &Options, go_on: &KeepRunning) -> Resu
             store.append(shard, index..=index, events);
         }
         if index == entries || end - synced >= SYNC_MESSAGES {
-            ensure!(go_on.is_set(), "interrupted");
+            ensure!(keep_running.is_set(), "interrupted");
             ensure!(store.sync(TIMEOUT), "the history cannot be written");
             synced = end;
         }
@@ -102,7 +103,11 @@ pub fn history(directory: &Path, options: &Options, go_on: &KeepRunning) -> Resu
 
 /// Appends the backlog, and returns the id of one of its messages. The items are held, because
 /// attempts to deliver them would take the CPU from the mail that is measured.
-pub async fn queue(client: &QueueClient, options: &Options, go_on: &KeepRunning) -> Result<Ulid> {
+pub async fn queue(
+    client: &QueueClient,
+    options: &Options,
+    keep_running: &KeepRunning,
+) -> Result<Ulid> {
     let body = Bytes::from_static(b"Subject: backlog\r\n\r\nHello\r\n");
     let item = |number: u64| {
         let destination = format!("d{}.test", number % options.destinations);
@@ -117,7 +122,7 @@ pub async fn queue(client: &QueueClient, options: &Options, go_on: &KeepRunning)
         }
     };
     let append = async |number: u64| -> Result<Ulid> {
-        ensure!(go_on.is_set(), "interrupted");
+        ensure!(keep_running.is_set(), "interrupted");
         let id = client.new_message_id(wall_ms(), rand::random());
         let mut append = message(id, "", &body);
         let items = number * options.items_per_message..(number + 1) * options.items_per_message;

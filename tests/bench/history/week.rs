@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use events::Reason;
 use message::{Destination, Digest, Ulid};
 use queue::{
-    Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, LeaseBatch, LeaseSessionId,
-    LeaseToken, LogEntry, MemoryRows, MessageFacts, OpenSession, Origin, RecipientResult,
+    Append, Command, ExpressGrant, GrantBatch, ItemEnvelope, ItemId, LeaseBatch, LeaseSessionId,
+    LeaseToken, LogEntry, MemoryRows, MessageEnvelope, OpenSession, Origin, RecipientResult,
     SettleItem, Timestamp, Verdict,
 };
 use rand::rngs::StdRng;
@@ -19,22 +19,23 @@ use rand::{RngExt, SeedableRng};
 use crate::KeepRunning;
 
 const HOUR_MS: u64 = 3_600_000;
-/// The mail begins this long ago: seven days, less an hour so that nothing expires during the run.
+/// Age of the oldest generated message, in milliseconds: seven days less an hour, so that nothing
+/// expires during the run.
 const AGE_MS: u64 = 167 * HOUR_MS;
 /// Time from a deferral to the second attempt.
 const RETRY_MS: u64 = 300_000;
-/// Recipient domains. Their shares follow Zipf's law.
+/// The number of recipient domains. Their shares of the mail follow Zipf's law.
 const DOMAINS: f64 = 100_000.0;
-/// Messages between syncs, so that the store's buffer never overflows.
+/// Messages written between syncs of the history store, so that its buffer never overflows.
 const SYNC_MESSAGES: u64 = 10_000;
 /// A sync that takes longer is considered hung.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// The synthetic entries follow this index. The real node's entries stay below it, so the store
-/// ignores them as replayed.
+/// The log index after which the synthetic entries start. The real node's entries stay below it, so
+/// the history store ignores them as replayed.
 const BASE_INDEX: u64 = 1_000_000;
 const SESSION: LeaseSessionId = LeaseSessionId(BASE_INDEX + 1);
 
-/// The columns of a report that are compared.
+/// The columns of `postroad report` that are checked against the expected counts.
 pub const COLUMNS: [&str; 4] = ["accepted", "delivered", "deferred", "bounced"];
 
 /// One generated message and its outcome.
@@ -52,7 +53,7 @@ pub struct Mail {
 
 /// The expected totals, counted independently of the events.
 #[derive(Default)]
-pub struct Week {
+pub struct ExpectedTotals {
     /// The [`COLUMNS`] of each domain.
     pub domains: HashMap<String, [u64; 4]>,
     /// Messages from the start, the middle and the end.
@@ -93,13 +94,13 @@ impl Mail {
         } else {
             format!("noreply@{}.example", self.tenant)
         };
-        let facts = MessageFacts {
+        let facts = MessageEnvelope {
             message: self.id,
             tenant: self.tenant.as_str().into(),
             class: "default".into(),
             priority: 0,
             return_path: return_path.into(),
-            items: vec![ItemFacts {
+            items: vec![ItemEnvelope {
                 destination: Destination::from_canonical(&self.domain),
                 recipients: vec![self.recipient.as_str().into()],
                 owner: None,
@@ -134,12 +135,13 @@ impl Mail {
         Command::Append(Box::new(Append {
             facts,
             expires: now.plus(AGE_MS),
-            notice: None,
-            grant_to,
+            delay_notice_at: None,
+            express_grants: grant_to,
         }))
     }
 
-    /// Builds a settle command: a deferral if `retry` is set, and otherwise the final result.
+    /// Builds the queue command that records a delivery result: a deferral if `retry` is set, and
+    /// otherwise the final result.
     fn settle(&self, rng: &mut StdRng, token: LeaseToken, retry: Option<Timestamp>) -> Command {
         let (verdict, code, enhanced, text) = match (retry, self.bounced) {
             (Some(_), _) => (
@@ -186,7 +188,7 @@ impl Mail {
             session: SESSION,
             release: false,
             results: vec![result],
-            retry,
+            retry_at: retry,
             give_up: false,
             reports: Vec::new(),
         }])
@@ -214,9 +216,9 @@ impl<'a> Shard<'a> {
             incarnation: [1; 16],
             sequence: 1,
             boot_id: "boot".into(),
-            past_dot: Vec::new(),
+            final_dot_sent: Vec::new(),
             handed_back: Vec::new(),
-            retry: now,
+            retry_at: now,
         };
         shard.apply(now, Command::OpenSession(session));
         shard.apply(
@@ -245,15 +247,22 @@ impl<'a> Shard<'a> {
     }
 }
 
-/// Writes that many finished messages into an empty store.
-pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &KeepRunning) -> Result<Week> {
+/// Writes the events of `messages` finished messages into an empty history store. Returns the
+/// expected totals.
+pub fn write(
+    store: &Store,
+    shard_count: u32,
+    messages: u64,
+    keep_running: &KeepRunning,
+) -> Result<ExpectedTotals> {
     let rng = &mut StdRng::seed_from_u64(1);
     let start = Timestamp(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - AGE_MS);
     let mut shards: Vec<_> = (0..shard_count)
         .map(|number| Shard::new(store, number, start))
         .collect();
-    let mut week = Week::default();
-    // Attempts by the time of their result. A second attempt has no token yet.
+    let mut week = ExpectedTotals::default();
+    // Pending delivery attempts, ordered by the time of their result. A second attempt has no lease
+    // token yet.
     let mut attempts: BTreeMap<(Timestamp, Ulid), (Mail, Option<LeaseToken>)> = BTreeMap::new();
     let arrival = |number: u64| start.plus((AGE_MS - 2 * RETRY_MS) * number / messages);
     for number in 0..messages {
@@ -301,7 +310,7 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &KeepRunning
             attempts.extend(retry.map(|due| ((due, id), (mail, None))));
         }
         if is_last || number.is_multiple_of(SYNC_MESSAGES) {
-            ensure!(go_on.is_set(), "interrupted");
+            ensure!(keep_running.is_set(), "interrupted");
             ensure!(
                 store.sync(SYNC_TIMEOUT),
                 "the history cannot be written; check the disk of --dir"

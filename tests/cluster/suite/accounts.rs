@@ -17,10 +17,10 @@ use serde_json::json;
 use crate::relay::{Relay, SHORT_TIMEOUT};
 
 /// Namespace of the application.
-const SHOP: &str = "shop";
+const APP_NAMESPACE: &str = "shop";
 /// A client script that prints the code and text of the first rejection, or `250`. Without a
 /// recipient, it only logs in.
-const CLIENT: &str = r#"
+const CLIENT_SCRIPT: &str = r#"
 import smtplib, ssl, sys
 host, port, user, password, sender, author, recipient = sys.argv[1:]
 message = f"From: {author}\r\nTo: {recipient}\r\nSubject: an order\r\n\r\nOne line.\r\n"
@@ -37,8 +37,9 @@ except smtplib.SMTPRecipientsRefused as error:
     code, text = next(iter(error.recipients.values()))
     print(code, text.decode())
 "#;
-/// Prints the first DNS name in an edge's self-signed certificate, then the certificate.
-const CERTIFICATE: &str = r#"
+/// A Python script that prints the first DNS name in an edge's self-signed certificate, then the
+/// certificate.
+const CERTIFICATE_SCRIPT: &str = r#"
 import smtplib, ssl, sys
 def certificate(context, binary):
     with smtplib.SMTP(sys.argv[1], int(sys.argv[2]), "app.test", timeout=30) as client:
@@ -51,9 +52,10 @@ trusting.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
 print(certificate(trusting, False)["subjectAltName"][0][1])
 print(ssl.DER_cert_to_PEM_cert(der))
 "#;
-/// Prints `ready`, starts its clock when it reads a line, and prints the milliseconds until every
-/// edge has accepted the login. Each try has its own thread, because an edge delays its refusals.
-const STOPWATCH: &str = r#"
+/// A Python script that prints `ready`, starts its clock when it reads a line, and prints the
+/// milliseconds until every edge has accepted the login. Each attempt has its own thread, because
+/// an edge delays its rejections.
+const LOGIN_TIMER_SCRIPT: &str = r#"
 import os, smtplib, ssl, sys, threading, time
 user, password, *edges = sys.argv[1:]
 context, accepted, errors = ssl._create_unverified_context(), {}, {}
@@ -95,7 +97,14 @@ impl Application {
     fn send(&self, sender: &str, author: &str, recipient: &str) -> Result<String> {
         let (host, port) = (self.server.ip().to_string(), self.server.port().to_string());
         let mut client = Command::new("/usr/bin/python3");
-        client.args(["-c", CLIENT, &host, &port, self.username, &self.password]);
+        client.args([
+            "-c",
+            CLIENT_SCRIPT,
+            &host,
+            &port,
+            self.username,
+            &self.password,
+        ]);
         let answer = run(client.args([sender, author, recipient]))?;
         Ok(answer.trim_end().to_owned())
     }
@@ -113,7 +122,7 @@ fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) ->
         texts["previousPassword"] = json!(previous);
     }
     let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "smtp", "namespace": SHOP}, "stringData": texts,
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "smtp", "namespace": APP_NAMESPACE}, "stringData": texts,
     });
     // Replace instead of applying. An omitted key would otherwise remain, because it is stored in a
     // different field.
@@ -125,7 +134,7 @@ fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) ->
 /// field.
 fn account(name: &str, by: (&str, &str), sender: &str) -> String {
     let account = json!({
-        "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount", "metadata": {"name": name, "namespace": SHOP},
+        "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount", "metadata": {"name": name, "namespace": APP_NAMESPACE},
         "spec": {"clusterRef": {"name": "postroad", "namespace": "mail"}, (by.0): by.1, "senders": [sender]},
     });
     account.to_string()
@@ -148,7 +157,7 @@ fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result
     let what = format!("every edge says {code}");
     relay.until(&what, SHORT_TIMEOUT, || {
         for pod in relay.pods("edgepool")? {
-            let application = application(relay.edge_at(&pod)?, password);
+            let application = application(relay.edge_pod_address(&pod)?, password);
             let answer = application.log_in()?;
             ensure!(answer.starts_with(code), "{pod}: {answer}");
         }
@@ -167,9 +176,9 @@ fn application(server: SocketAddr, password: &str) -> Application {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn account_survives_password_rotation_and_cannot_spoof() {
-    crate::in_namespace(SHOP, |cluster| {
+    crate::in_namespace(APP_NAMESPACE, |cluster| {
         let relay = Relay::ready(cluster)?;
-        let world = ExternalMailServer::start()?;
+        let mail_server = ExternalMailServer::start()?;
         cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n")?;
         let open = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
         relay.patch_spec("relaycluster", &json!({"access": open}))?;
@@ -177,7 +186,7 @@ fn account_survives_password_rotation_and_cannot_spoof() {
         let listener = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "auth": "Optional"});
         relay.patch_spec("edgepool", &json!({"listeners": [listener]}))?;
         write_secret(cluster, "first", None)?;
-        let declared = [domain(SHOP, "shop"), domain("mail", "other")];
+        let declared = [domain(APP_NAMESPACE, "shop"), domain("mail", "other")];
         let (secret, pod) = (("secretName", "smtp"), ("serviceAccountName", "default"));
         let accounts = [
             account("app", secret, "shop.test"),
@@ -190,25 +199,26 @@ fn account_survives_password_rotation_and_cannot_spoof() {
         wait_for_login_reply(&relay, "wrong", "535")?;
 
         let sent = send_during_password_rotation(&relay)?;
-        world.mailbox("anna", sent, SHORT_TIMEOUT)?;
+        mail_server.mailbox("anna", sent, SHORT_TIMEOUT)?;
         assert_foreign_senders_rejected(&relay)?;
-        pods_log_in_with_their_tokens(&relay)?;
-        a_pod_sends_with_its_projected_token(&relay)?;
-        world.mailbox("anna", sent + 1, SHORT_TIMEOUT)?;
+        assert_service_account_token_login(&relay)?;
+        assert_pod_sends_with_projected_token(&relay)?;
+        mail_server.mailbox("anna", sent + 1, SHORT_TIMEOUT)?;
 
-        cluster.kubectl(&["-n", SHOP, "delete", "secret", "smtp"])?;
+        cluster.kubectl(&["-n", APP_NAMESPACE, "delete", "secret", "smtp"])?;
         wait_for_login_reply(&relay, "second", "535")?;
         let path = "{.status.conditions[?(@.type=='Ready')].message}";
-        let status = cluster.field(SHOP, "submissionaccount/app", path)?;
+        let status = cluster.field(APP_NAMESPACE, "submissionaccount/app", path)?;
         ensure!(status.contains("no Secret smtp"), "{status}");
-        // Last, because its early logins fail and count against this address.
+        // Run this check last, because its early logins fail and count against the test's IP
+        // address.
         time_a_new_account(&relay)
     })
 }
 
 /// Sends continuously while the password is rotated. Returns the number of messages sent.
 fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
-    let (server, cluster) = (relay.edge()?, relay.cluster);
+    let (server, cluster) = (relay.edge_address()?, relay.cluster);
     let password = Mutex::new("first".to_owned());
     let (over, answers) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let change = || {
@@ -263,7 +273,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
 /// Checks that another namespace's domain is rejected in the envelope, in From, and in the status
 /// of an account that lists it.
 fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
-    let application = application(relay.edge()?, "second");
+    let application = application(relay.edge_address()?, "second");
     let (own, other) = ("orders@shop.test", "boss@other.test");
     for (sender, author) in [(other, other), (other, own), (own, other), ("", other)] {
         let answer = application.send(sender, author, "bert@world.test")?;
@@ -273,17 +283,17 @@ fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
     let status = format!("{{{of}.status}} {{{of}.reason}}");
     let status = relay
         .cluster
-        .field(SHOP, "submissionaccount/thief", &status)?;
+        .field(APP_NAMESPACE, "submissionaccount/thief", &status)?;
     ensure!(status == "False SenderNotAllowed", "{status}");
     Ok(())
 }
 
 /// Checks that a ServiceAccount token works as a password, but only with the relay's audience.
-fn pods_log_in_with_their_tokens(relay: &Relay<'_>) -> Result<()> {
+fn assert_service_account_token_login(relay: &Relay<'_>) -> Result<()> {
     let token = |audience: &str| {
         let create = [
             "-n",
-            SHOP,
+            APP_NAMESPACE,
             "create",
             "token",
             "default",
@@ -292,7 +302,7 @@ fn pods_log_in_with_their_tokens(relay: &Relay<'_>) -> Result<()> {
         ];
         relay.cluster.kubectl(&create)
     };
-    let mut application = application(relay.edge()?, &token("postroad")?);
+    let mut application = application(relay.edge_address()?, &token("postroad")?);
     application.username = "pods@shop";
     let own = "orders@shop.test";
     let answer = application.send(own, own, "carl@world.test")?;
@@ -306,15 +316,15 @@ fn pods_log_in_with_their_tokens(relay: &Relay<'_>) -> Result<()> {
 /// A pod runs `postroad send` with the token that the kubelet projects into it. Each edge has a
 /// self-signed certificate of its own, so the pod connects to one edge, by the name in that
 /// certificate.
-fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
+fn assert_pod_sends_with_projected_token(relay: &Relay<'_>) -> Result<()> {
     let cluster = relay.cluster;
     let edges = relay.pods("edgepool")?;
-    let edge = relay.edge_at(edges.first().context("there is no edge")?)?;
+    let edge = relay.edge_pod_address(edges.first().context("there is no edge")?)?;
     let (ip, port) = (edge.ip().to_string(), edge.port().to_string());
-    let shown = run(Command::new("/usr/bin/python3").args(["-c", CERTIFICATE, &ip, &port]))?;
+    let shown = run(Command::new("/usr/bin/python3").args(["-c", CERTIFICATE_SCRIPT, &ip, &port]))?;
     let (name, certificate) = shown.split_once('\n').context("no certificate")?;
     let trusted = json!({
-        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "edge", "namespace": SHOP}, "data": {"tls.crt": certificate},
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "edge", "namespace": APP_NAMESPACE}, "data": {"tls.crt": certificate},
     });
     let container = json!({
         "name": "send", "image": IMAGE, "imagePullPolicy": "Never",
@@ -326,7 +336,7 @@ fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
     });
     let sources = json!([{"serviceAccountToken": {"audience": "postroad", "path": "token"}}, {"configMap": {"name": "edge"}}]);
     let pod = json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "send", "namespace": SHOP},
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "send", "namespace": APP_NAMESPACE},
         "spec": {
             "restartPolicy": "Never", "automountServiceAccountToken": false, "securityContext": {"fsGroup": 65532},
             "hostAliases": [{"ip": ip, "hostnames": [name]}],
@@ -336,14 +346,14 @@ fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
     cluster.apply(&trusted.to_string())?;
     cluster.apply(&pod.to_string())?;
     let phase = relay.until("the pod has ended", SHORT_TIMEOUT, || {
-        let phase = cluster.field(SHOP, "pod/send", "{.status.phase}")?;
+        let phase = cluster.field(APP_NAMESPACE, "pod/send", "{.status.phase}")?;
         ensure!(phase == "Succeeded" || phase == "Failed", "{phase}");
         Ok(phase)
     })?;
     ensure!(
         phase == "Succeeded",
         "the pod failed: {:?}",
-        cluster.kubectl(&["-n", SHOP, "logs", "send"])
+        cluster.kubectl(&["-n", APP_NAMESPACE, "logs", "send"])
     );
     Ok(())
 }
@@ -354,9 +364,9 @@ fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
 fn time_a_new_account(relay: &Relay<'_>) -> Result<()> {
     write_secret(relay.cluster, "third", None)?;
     let mut python = Command::new("/usr/bin/python3");
-    python.args(["-c", STOPWATCH, "new@shop", "third"]);
+    python.args(["-c", LOGIN_TIMER_SCRIPT, "new@shop", "third"]);
     for pod in relay.pods("edgepool")? {
-        python.arg(relay.edge_at(&pod)?.to_string());
+        python.arg(relay.edge_pod_address(&pod)?.to_string());
     }
     let mut stopwatch = python
         .stdin(Stdio::piped())

@@ -12,7 +12,7 @@ const SECTION: &str = "\n## Questions to the queue\n";
 pub fn run_command(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
     // An interrupted run may have left the pod and Secret behind.
     clean_up(relay)?;
-    let outcome = certificate(relay).and_then(|()| in_a_pod(relay, command));
+    let outcome = issue_admin_certificate(relay).and_then(|()| run_in_pod(relay, command));
     clean_up(relay)?;
     outcome
 }
@@ -24,7 +24,7 @@ fn clean_up(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-fn certificate(relay: &Relay<'_>) -> Result<()> {
+fn issue_admin_certificate(relay: &Relay<'_>) -> Result<()> {
     // Building the image left the binary next to the tests' directory.
     let test = std::env::current_exe()?;
     let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
@@ -38,7 +38,7 @@ fn certificate(relay: &Relay<'_>) -> Result<()> {
     relay.cluster.shell(&lines).map(drop)
 }
 
-fn in_a_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
+fn run_in_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
     let lines = readme::shell_block(PAGE, SECTION, 1)?;
     let (function, _) = lines
         .rsplit_once("\nask ")
@@ -50,7 +50,7 @@ fn in_a_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn the_queue_answers_as_the_manual_says() {
+fn documented_admin_commands_work() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let summary = run_command(&relay, &["queue", "summary"])?;

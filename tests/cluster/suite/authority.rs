@@ -15,13 +15,13 @@ use crate::smtp::Session;
 use crate::traffic::Traffic;
 use crate::{administrator, operator};
 
-/// The tolerated disruption. Nodes with and without the new CA cannot open connections to each
-/// other, but existing ones keep working.
+/// The longest tolerated disruption of mail during a CA change. Nodes with and without the new CA
+/// cannot open connections to each other, but existing ones keep working.
 const MAX_DISRUPTION: Duration = Duration::from_secs(60);
 /// JSONPath of the CA's expiry in the cluster's status.
 const CA_EXPIRY_PATH: &str = "{.status.caNotAfter}";
 const PAGE: &str = "docs/certificates.md";
-const CONDITION: &str = "{.status.conditions[?(@.type=='CertificateAuthorityReady')]}";
+const CA_CONDITION_PATH: &str = "{.status.conditions[?(@.type=='CertificateAuthorityReady')]}";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
@@ -29,9 +29,9 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "rotation")?;
-        let containers = || of_pods(&relay, "status.containerStatuses[0].containerID");
-        let (before, uids) = (containers()?, of_pods(&relay, "metadata.uid")?);
-        let mut held = Session::open(relay.edge()?)?;
+        let containers = || pod_fields(&relay, "status.containerStatuses[0].containerID");
+        let (before, uids) = (containers()?, pod_fields(&relay, "metadata.uid")?);
+        let mut held = Session::open(relay.edge_address()?)?;
         for command in [
             "MAIL FROM:<sender@origin.test>",
             "RCPT TO:<anybody@rotation.test>",
@@ -40,12 +40,12 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
             std::thread::scope(|scope| -> Result<()> {
                 let rotation = scope.spawn(|| rotate(&relay));
                 while !rotation.is_finished() {
-                    all_trust_each_other(&relay, &uids)?;
+                    assert_pods_trust_each_other(&relay, &uids)?;
                     std::thread::sleep(Duration::from_millis(200));
                 }
                 rotation.join().expect("the thread does not panic")
             })?;
-            for bundle in mounted(&relay, &uids, "ca.crt")? {
+            for bundle in read_mounted_files(&relay, &uids, "ca.crt")? {
                 let verdict = rpc::tls::verify_leaf(&bundle, &leaf, SystemTime::now());
                 ensure!(verdict.is_err(), "a pod still trusts the previous CA");
             }
@@ -64,8 +64,8 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
         }
         // A new domain reaches the edges, which shows that the operator's own client uses the new
         // CA.
-        crate::traffic::declare(&relay, "rotated", 25)?;
-        traffic.end(MAX_DISRUPTION)
+        crate::traffic::declare_domain(&relay, "rotated", 25)?;
+        traffic.stop_and_verify(MAX_DISRUPTION)
     });
 }
 
@@ -86,7 +86,7 @@ fn user_ca_is_added_and_removed_despite_operator_crashes() {
             Ok(())
         })?;
         let dir = tempfile::tempdir()?;
-        run_in(
+        run_in_dir(
             &relay,
             dir.path(),
             &shell_block(PAGE, "\n## Use your own CA\n", 0)?,
@@ -107,7 +107,8 @@ fn user_ca_is_added_and_removed_despite_operator_crashes() {
             writes.set(writes.get() + operator::take_crash_points(&relay)?.len());
             check_issuer(&relay, "Postroad CA")
         })?;
-        // The operator that was being replaced may have made the first of the four writes.
+        // Expect only three crashes, because the operator pod that was being replaced may have made
+        // the first of the four CA writes.
         ensure!(
             writes.get() >= 3,
             "the operator died {} times",
@@ -115,7 +116,7 @@ fn user_ca_is_added_and_removed_despite_operator_crashes() {
         );
         relay.kubectl(&["delete", "secret", "own-ca"])?;
         traffic.check_no_failures()?;
-        traffic.end(MAX_DISRUPTION)
+        traffic.stop_and_verify(MAX_DISRUPTION)
     });
 }
 
@@ -146,7 +147,7 @@ pub fn rotate(relay: &Relay<'_>) -> Result<()> {
         .shell(&shell_block(PAGE, "\n## Rotate the CA\n", 0)?);
     done.with_context(|| {
         relay
-            .field("relaycluster/postroad", CONDITION)
+            .field("relaycluster/postroad", CA_CONDITION_PATH)
             .unwrap_or_default()
     })?;
     eprintln!("the CA was rotated in {:?}", start.elapsed());
@@ -161,7 +162,7 @@ pub fn check_issuer(relay: &Relay<'_>, name: &str) -> Result<()> {
     let issuer = run(std::process::Command::new("openssl")
         .args(["x509", "-noout", "-issuer", "-in"])
         .arg(leaf.path()))?;
-    let condition = relay.field("relaycluster/postroad", CONDITION)?;
+    let condition = relay.field("relaycluster/postroad", CA_CONDITION_PATH)?;
     ensure!(
         issuer.contains(name) && condition.contains("is valid until"),
         "{issuer}: {condition}"
@@ -175,21 +176,21 @@ pub fn certificate_in(relay: &Relay<'_>, secret: &str) -> Result<String> {
     relay.kubectl(&["get", "secret", secret, "-o", pem])
 }
 
-/// Runs lines of the manual that write files.
-pub fn run_in(relay: &Relay<'_>, dir: &Path, lines: &str) -> Result<String> {
+/// Runs shell lines from the manual in `dir`, where they may write files.
+pub fn run_in_dir(relay: &Relay<'_>, dir: &Path, lines: &str) -> Result<String> {
     relay
         .cluster
         .shell(&format!("cd '{}'\n{lines}", dir.display()))
 }
 
 /// Returns one field of all node pods, separated by spaces.
-fn of_pods(relay: &Relay<'_>, field: &str) -> Result<String> {
+fn pod_fields(relay: &Relay<'_>, field: &str) -> Result<String> {
     let path = format!("jsonpath={{.items[*].{field}}}");
     relay.kubectl(&["get", "pods", "-l", "postroad.dev/pool", "-o", &path])
 }
 
 /// Reads a file from the PKI volume of each of these pods.
-fn mounted(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
+fn read_mounted_files(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
     let read = |uid: &str| {
         let path = relay.cluster.dir.join(format!(
             "kubelet/pods/{uid}/volumes/kubernetes.io~projected/pki/{file}"
@@ -202,12 +203,12 @@ fn mounted(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
     uids.split_whitespace().map(read).collect()
 }
 
-/// Open connections would hide a gap from the load, so this checks that any two pods could open a
-/// new one.
-fn all_trust_each_other(relay: &Relay<'_>, uids: &str) -> Result<()> {
-    let leaves = mounted(relay, uids, "tls.crt")?;
+/// Checks that every pod's mounted CA bundle trusts every pod's certificate. The test traffic alone
+/// would not reveal a gap, because open connections keep working.
+fn assert_pods_trust_each_other(relay: &Relay<'_>, uids: &str) -> Result<()> {
+    let leaves = read_mounted_files(relay, uids, "tls.crt")?;
     ensure!(!leaves.is_empty(), "no pod was found");
-    for bundle in mounted(relay, uids, "ca.crt")? {
+    for bundle in read_mounted_files(relay, uids, "ca.crt")? {
         for leaf in &leaves {
             let verdict = rpc::tls::verify_leaf(&bundle, leaf, SystemTime::now());
             ensure!(
@@ -240,7 +241,7 @@ fn deleted_ca_is_replaced_on_every_node_under_load() {
         for pool in ["edgepool", "deliverypool", "queuepool"] {
             for pod in relay.pods(pool)? {
                 relay.until(&format!("{pod} trusts the new CA"), STARTUP_TIMEOUT, || {
-                    let found = trusted_until(&relay, &pod)?;
+                    let found = trusted_ca_expiry(&relay, &pod)?;
                     ensure!(found == ends, "{found}");
                     Ok(())
                 })?;
@@ -257,12 +258,12 @@ fn deleted_ca_is_replaced_on_every_node_under_load() {
         // A new node can connect to the existing ones.
         relay.scale("edgepool", 3)?;
         relay.wait_for_replicas("edgepool", 3)?;
-        traffic.end(MAX_DISRUPTION)
+        traffic.stop_and_verify(MAX_DISRUPTION)
     });
 }
 
 /// Returns the expiry of the CA that a node trusts, from the node's metrics.
-fn trusted_until(relay: &Relay<'_>, pod: &str) -> Result<i64> {
+fn trusted_ca_expiry(relay: &Relay<'_>, pod: &str) -> Result<i64> {
     let address = relay.field(&format!("pod/{pod}"), "{.status.podIP}")?;
     let url = format!("http://{address}:9090/metrics");
     let text = run(std::process::Command::new("curl").args(["--silent", "--fail", &url]))?;

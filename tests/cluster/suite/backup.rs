@@ -1,4 +1,5 @@
-//! A relay loses its namespace and its volume, and is restored as the manual says.
+//! Tests that a relay that lost its namespace and its volume can be restored by following the
+//! manual.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,9 +18,9 @@ const PAGE: &str = "docs/backup.md";
 /// A separate namespace, so that the other tests' relay is unaffected.
 const NAMESPACE: &str = "backup";
 
-/// Creates two empty volumes and a relay with one node per pool. With `Delete`, key Secrets have
-/// owners that a restore must drop.
-const INSTALL: &str = r#"
+/// A shell script that creates two empty volumes and a relay with one node per pool. With
+/// `deletionPolicy: Delete`, key Secrets have owner references that a restore must drop.
+const INSTALL_SCRIPT: &str = r#"
 for _ in 1 2; do
     volume=$(mktemp -d "$volumes/backup.XXXXXX")
     chown 65532:65532 "$volume"
@@ -46,7 +47,7 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         let relay = Relay::ready(cluster)?;
         operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
         let terminal = Terminal::open(cluster, &["jq"])?;
-        let follow = |heading: &str| -> Result<String> {
+        let run_manual_section = |heading: &str| -> Result<String> {
             terminal.run(&section(PAGE, heading)?.replace("namespace mail", "namespace backup"))
         };
         let field = |object: &str, path: &str| cluster.field(NAMESPACE, object, path);
@@ -54,14 +55,14 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         let name = format!("saved.{ZONE}");
         let domain = Domain {
             relay: &relay,
-            world: &world,
-            object: "saved",
+            external_server: &world,
+            resource_name: "saved",
             name: &name,
         };
-        let mut server = domain.serve();
+        let mut server = domain.start_name_server();
         let volumes = cluster.dir.join("volumes");
         terminal.run(&format!(
-            "volumes='{}' network={NETWORK}{INSTALL}",
+            "volumes='{}' network={NETWORK}{INSTALL_SCRIPT}",
             volumes.display()
         ))?;
         let declared = json!({
@@ -70,7 +71,7 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
             "spec": {"domain": name, "outbound": {"networks": [NETWORK]}},
         });
         cluster.apply(&declared.to_string())?;
-        domain.publish(&mut server, &domain.records_in(NAMESPACE, 2)?);
+        domain.publish(&mut server, &domain.wait_for_records_in(NAMESPACE, 2)?);
         let active = || {
             cluster.until("two keys sign", STARTUP_TIMEOUT, || {
                 let text = field("relaydomain/saved", "{.status.activeSelectors[*]}")?;
@@ -81,15 +82,16 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
             })
         };
         let before = active()?;
-        // On the real clock, a key that starts over waits for an hour.
+        // Remove the test clock annotation. On the real clock, a key whose lifecycle restarted
+        // would wait an hour before signing, so the test would notice.
         terminal.run(&format!(
             "kubectl -n backup annotate relaydomain/saved {}-",
             CLOCK_ANNOTATION.0
         ))?;
 
-        follow("Back up")?;
+        run_manual_section("Back up")?;
         cluster.kubectl(&["delete", "namespace", NAMESPACE, "--timeout=5m"])?;
-        follow("Restore")?;
+        run_manual_section("Restore")?;
 
         ensure!(active()? == before, "the selectors changed");
         ensure!(field("secret/own", "{.data.password}")? == "a2VwdA==");

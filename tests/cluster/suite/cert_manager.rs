@@ -9,16 +9,17 @@ use anyhow::{Result, ensure};
 use harness::child::{Process, run};
 use serde_json::json;
 
-use crate::authority::{certificate_in, check_issuer, run_in};
+use crate::authority::{certificate_in, check_issuer, run_in_dir};
 use crate::readme::shell_block;
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp::Session;
 
 const PAGE: &str = "docs/certificates.md";
-const ISSUED: &str = "postroad-edge-issued-tls";
+const ISSUED_SECRET: &str = "postroad-edge-issued-tls";
 const SERVICE: &str = "postroad-edge.mail.svc";
-const CONDITION: &str = "{.status.conditions[?(@.type=='CertificatesReady')]}";
-/// A root, the issuer that the manual names, and an intermediate for the relay's nodes.
+const CERTIFICATES_READY_PATH: &str = "{.status.conditions[?(@.type=='CertificatesReady')]}";
+/// cert-manager manifests: a root CA, the Issuer that the manual names, and an intermediate CA for
+/// the relay's node certificates.
 const ISSUERS: &str = "
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -48,23 +49,24 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
         let relay = Relay::ready(cluster)?;
         let (dir, section) = (tempfile::tempdir()?, "\n## Without a certificate\n");
         wait_for_condition(&relay, "SelfSigned")?;
-        run_in(&relay, dir.path(), &shell_block(PAGE, section, 0)?)?;
+        run_in_dir(&relay, dir.path(), &shell_block(PAGE, section, 0)?)?;
         let trusted = dir.path().join("relay.crt");
         wait_for_valid_certificate(&relay, &trusted, SERVICE)?;
 
         cluster.shell(&shell_block(PAGE, section, 1)?)?;
         relay.wait_for_replicas("edgepool", 2)?;
-        // Without the field, the pool looks like one created by an older operator.
+        // Without `selfSignedCertificate`, the pool looks like one created by an older operator and
+        // must not offer STARTTLS.
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
         relay.wait_for_replicas("edgepool", 2)?;
-        let answer = Session::open(relay.edge()?)?.command("STARTTLS")?;
+        let answer = Session::open(relay.edge_address()?)?.command("STARTTLS")?;
         ensure!(answer.starts_with('5'), "STARTTLS: {answer}");
 
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": true}))?;
         wait_for_valid_certificate(&relay, &trusted, SERVICE)?;
 
-        // A foreign Secret under that name stops the pool's changes, but not the renewal of its
-        // node certificate.
+        // Remove the pool label so that the operator no longer owns the self-signed Secret. That
+        // blocks changes to the pool, but must not block the renewal of its node certificate.
         let (own, node) = (
             "secret/postroad-edge-self-signed-tls",
             "secret/postroad-edge-node-tls",
@@ -83,7 +85,7 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up, and builds cert-manager once"]
-fn late_cert_manager_issues_smtp_certificate_and_ca() {
+fn cert_manager_installed_later_issues_smtp_certificate_and_ca() {
     crate::with_diagnostics("mail", |cluster| {
         let built = run(&mut cluster.script("cert-manager/build"))?;
         let (crds, program) = (
@@ -126,8 +128,9 @@ fn late_cert_manager_issues_smtp_certificate_and_ca() {
         relay.until("the intermediate signs", STARTUP_TIMEOUT, || {
             check_issuer(&relay, "Nodes")
         })?;
-        // cert-manager reissues both: a new CA in the same Secret, and a new SMTP certificate.
-        relay.kubectl(&["delete", "secret", ISSUED])?;
+        // Make cert-manager reissue the intermediate CA (in the same Secret) and the SMTP
+        // certificate. Neither renewal may replace pods.
+        relay.kubectl(&["delete", "secret", ISSUED_SECRET])?;
         let renamed = json!({"spec": {"commonName": "Renewed"}}).to_string();
         relay.kubectl(&["patch", "certificate/nodes", "--type=merge", "-p", &renamed])?;
         relay.until("the renewed intermediate signs", STARTUP_TIMEOUT, || {
@@ -136,17 +139,17 @@ fn late_cert_manager_issues_smtp_certificate_and_ca() {
         wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
         ensure!(relay.pods("edgepool")? == pods, "a renewal replaced pods");
 
-        // This resets both fields.
+        // `Relay::ready` resets the specs, which removes the cert-manager issuer and the custom CA.
         let relay = Relay::ready(cluster)?;
         let left = relay.kubectl(&["get", "certificates", "-o", "name"])?;
-        ensure!(!left.contains(ISSUED), "{left}");
+        ensure!(!left.contains(ISSUED_SECRET), "{left}");
         relay.until("a generated CA signs", STARTUP_TIMEOUT, || {
             check_issuer(&relay, "Postroad CA")
         })?;
         drop(controller);
         cluster.kubectl(&["delete", "-f", &crds])?;
         relay
-            .kubectl(&["delete", "secret", "company", "nodes", ISSUED])
+            .kubectl(&["delete", "secret", "company", "nodes", ISSUED_SECRET])
             .map(drop)
     });
 }
@@ -154,7 +157,7 @@ fn late_cert_manager_issues_smtp_certificate_and_ca() {
 /// Waits until the condition `CertificatesReady` contains a text.
 fn wait_for_condition(relay: &Relay<'_>, text: &str) -> Result<()> {
     relay.until(text, STARTUP_TIMEOUT, || {
-        let condition = relay.field("edgepool/postroad", CONDITION)?;
+        let condition = relay.field("edgepool/postroad", CERTIFICATES_READY_PATH)?;
         ensure!(condition.contains(text), "{condition}");
         Ok(())
     })
@@ -172,7 +175,7 @@ fn wait_for_valid_certificate(relay: &Relay<'_>, trusted: &Path, name: &str) -> 
                 .arg(trusted);
             openssl
                 .arg("-connect")
-                .arg(relay.edge_at(&pod)?.to_string());
+                .arg(relay.edge_pod_address(&pod)?.to_string());
             run(openssl.stdin(Stdio::null()))?;
         }
         Ok(())

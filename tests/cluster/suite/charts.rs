@@ -1,5 +1,5 @@
 //! Tests both charts with Helm 3 and Helm 4. They must pass linting, be accepted by the real API
-//! server, and set replicas only where a value does.
+//! server, and set `replicas` only where a chart value specifies it.
 
 use std::fs;
 use std::time::Duration;
@@ -8,17 +8,18 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{IMAGE, Kubernetes};
 
-use crate::relay::{MAIL, OPERATOR, Relay, STARTUP_TIMEOUT, chart};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay, STARTUP_TIMEOUT, chart};
 use crate::traffic::wait_until_accepted;
 use crate::uninstall;
 
 const HELMS: [&str; 2] = ["helm3", "helm4"];
 const CHARTS: [&str; 2] = ["postroad", "postroad-cluster"];
 const ALERT_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/alerts.yaml");
-/// The oldest Kubernetes version that the charts support.
-pub const OLDEST: [&str; 2] = ["--kube-version", "1.33.0"];
-/// The Prometheus operator's kinds, which the test cluster does not have.
-pub const MONITORING: [&str; 4] = [
+/// Helm arguments that select the oldest Kubernetes version that the charts support.
+pub const OLDEST_KUBE_VERSION_ARGS: [&str; 2] = ["--kube-version", "1.33.0"];
+/// Helm arguments that declare the Prometheus operator's kinds, which the test cluster does not
+/// have.
+pub const MONITORING_API_ARGS: [&str; 4] = [
     "--api-versions",
     "monitoring.coreos.com/v1/PodMonitor",
     "--api-versions",
@@ -38,7 +39,7 @@ const INVALID_VALUES: [(&str, &str); 3] = [
     ),
 ];
 
-/// A chart, its values and the expected output.
+/// Each case is a chart, its `--set` values, and text that the rendered output must contain.
 const RENDER_CASES: [(&str, &str, &str); 14] = [
     (
         CHARTS[0],
@@ -100,9 +101,12 @@ const RENDER_CASES: [(&str, &str, &str); 14] = [
     ),
 ];
 
-fn render(cluster: &Kubernetes, helm: &str, name: &str, more: &[&str]) -> Result<String> {
+fn render(cluster: &Kubernetes, helm: &str, name: &str, extra_args: &[&str]) -> Result<String> {
     let mut render = cluster.tool(helm, &["template", "test"]);
-    render.arg(chart(name)).args(OLDEST).args(more);
+    render
+        .arg(chart(name))
+        .args(OLDEST_KUBE_VERSION_ARGS)
+        .args(extra_args);
     run(&mut render)
 }
 
@@ -115,7 +119,7 @@ fn charts_are_clean_and_write_what_their_values_say() {
             for name in CHARTS {
                 let mut lint = cluster.tool(helm, &["lint", "--strict"]);
                 run(lint.arg(chart(name)))?;
-                let rendered = render(&cluster, helm, name, &MONITORING)?;
+                let rendered = render(&cluster, helm, name, &MONITORING_API_ARGS)?;
                 // The operator's Deployment is the only object with a default replica count.
                 let numbers = rendered
                     .lines()
@@ -132,8 +136,8 @@ fn charts_are_clean_and_write_what_their_values_say() {
                 }
             }
             for (name, value, text) in RENDER_CASES {
-                let more = [MONITORING.as_slice(), &["--set", value]].concat();
-                let rendered = render(&cluster, helm, name, &more)?;
+                let extra_args = [MONITORING_API_ARGS.as_slice(), &["--set", value]].concat();
+                let rendered = render(&cluster, helm, name, &extra_args)?;
                 ensure!(rendered.contains(text), "{helm}, {value}:\n{rendered}");
             }
             for (wrong, expected) in INVALID_VALUES {
@@ -155,7 +159,7 @@ fn charts_are_clean_and_write_what_their_values_say() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
     crate::with_diagnostics("mail", |cluster| {
-        // The CRDs must be installed.
+        // Install the relay first, because the dry runs below need its CRDs.
         Relay::ready(cluster)?;
         let domains = [
             "--namespace",
@@ -190,7 +194,9 @@ fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
             }
         }
         run(cluster.promtool().args(["test", "rules", ALERT_TESTS]))?;
-        CHARTS.into_iter().try_for_each(|name| rules(cluster, name))
+        CHARTS
+            .into_iter()
+            .try_for_each(|name| check_alert_rules(cluster, name))
     });
 }
 
@@ -201,17 +207,17 @@ fn helm_upgrade_keeps_replicas_and_helm_test_passes() {
         let relay = Relay::ready(cluster)?;
         relay.scale("edgepool", 3)?;
         relay.wait_for_replicas("edgepool", 3)?;
-        let by = |arguments: &[&str]| {
-            let all = [arguments, &["--namespace", MAIL]].concat();
+        let run_helm = |arguments: &[&str]| {
+            let all = [arguments, &["--namespace", MAIL_NAMESPACE]].concat();
             run(&mut cluster.tool("helm4", &all))
         };
-        let place = chart("postroad-cluster").display().to_string();
+        let chart_path = chart("postroad-cluster").display().to_string();
         let domain =
             "domains.tested.domain=tested.test,domains.tested.inbound.targets[0].host=mx.test";
-        by(&["upgrade", "relay", &place, "--set", domain])?;
+        run_helm(&["upgrade", "relay", &chart_path, "--set", domain])?;
         wait_until_accepted(&relay, "postmaster@tested.test")?;
-        by(&["test", "relay"])?;
-        by(&["rollback", "relay", "1"])?;
+        run_helm(&["test", "relay"])?;
+        run_helm(&["rollback", "relay", "1"])?;
         relay.wait_for_replicas("edgepool", 3)?;
         let domains = relay.kubectl(&["get", "relaydomains", "-o", "name"])?;
         ensure!(domains.is_empty(), "after the rollback: {domains}");
@@ -221,37 +227,47 @@ fn helm_upgrade_keeps_replicas_and_helm_test_passes() {
 
 /// The name of a single-namespace operator that runs alongside the cluster-wide one. It is
 /// installed and removed with Helm 3, whereas other tests use Helm 4.
-const ALONE: &str = "alone";
+const NAMESPACED_OPERATOR: &str = "alone";
 /// Slightly more than the lease duration plus the renew deadline in `operator/src/lease.rs`.
-const LEASE_RUNS_OUT: Duration = Duration::from_secs(26);
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(26);
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn namespaced_operator_works_with_namespaced_rights() {
-    crate::in_namespace(ALONE, |cluster| {
+    crate::in_namespace(NAMESPACED_OPERATOR, |cluster| {
         // Ensure that the image and the CRDs are installed.
         Relay::ready(cluster)?;
-        let by = |arguments: &[&str]| {
-            let all = [arguments, &["--namespace", ALONE]].concat();
+        let run_helm = |arguments: &[&str]| {
+            let all = [arguments, &["--namespace", NAMESPACED_OPERATOR]].concat();
             run(&mut cluster.tool("helm3", &all))
         };
-        let place = chart("postroad").display().to_string();
-        let values = format!("watch.namespace={ALONE},crds.enabled=false,rbac.aggregate=false");
+        let chart_path = chart("postroad").display().to_string();
+        let values = format!(
+            "watch.namespace={NAMESPACED_OPERATOR},crds.enabled=false,rbac.aggregate=false"
+        );
         let waits = ["--create-namespace", "--wait", "--timeout=2m"];
-        let install = ["install", ALONE, &place, "--set", &values];
-        by(&[install.as_slice(), &waits].concat())?;
-        by(&[
+        let install = [
+            "install",
+            NAMESPACED_OPERATOR,
+            &chart_path,
+            "--set",
+            &values,
+        ];
+        run_helm(&[install.as_slice(), &waits].concat())?;
+        run_helm(&[
             "upgrade",
-            ALONE,
-            &place,
+            NAMESPACED_OPERATOR,
+            &chart_path,
             "--reuse-values",
             "--wait",
             "--timeout=2m",
         ])?;
-        let manifest = by(&["get", "manifest", ALONE])?;
+        let manifest = run_helm(&["get", "manifest", NAMESPACED_OPERATOR])?;
         ensure!(!manifest.contains("kind: ClusterRole"), "{manifest}");
-        let may = |what: &[&str]| -> Result<String> {
-            let account = format!("--as=system:serviceaccount:{ALONE}:{ALONE}-operator");
+        let can_i = |what: &[&str]| -> Result<String> {
+            let account = format!(
+                "--as=system:serviceaccount:{NAMESPACED_OPERATOR}:{NAMESPACED_OPERATOR}-operator"
+            );
             let all = [["auth", "can-i"].as_slice(), what, &[&account]].concat();
             // kubectl exits with 1 when the answer is no.
             let output = cluster.tool("kubectl", &all).output()?;
@@ -259,15 +275,15 @@ fn namespaced_operator_works_with_namespaced_rights() {
         };
         deploy_relay(cluster)?;
         assert_keeps_leadership(cluster)?;
-        let here = may(&["list", "secrets", "-n", ALONE])?;
-        let elsewhere = may(&["list", "secrets", "-n", MAIL])?;
+        let here = can_i(&["list", "secrets", "-n", NAMESPACED_OPERATOR])?;
+        let elsewhere = can_i(&["list", "secrets", "-n", MAIL_NAMESPACE])?;
         ensure!(
             (here.as_str(), elsewhere.as_str()) == ("yes", "no"),
             "{here}, {elsewhere}"
         );
         let logs = [
             "-n",
-            ALONE,
+            NAMESPACED_OPERATOR,
             "logs",
             "-l",
             "app.kubernetes.io/instance=alone",
@@ -275,26 +291,35 @@ fn namespaced_operator_works_with_namespaced_rights() {
         ];
         let logs = cluster.kubectl(&logs)?;
         ensure!(!logs.is_empty() && !logs.contains("forbidden"), "{logs}");
-        by(&["uninstall", ALONE]).map(drop)
+        run_helm(&["uninstall", NAMESPACED_OPERATOR]).map(drop)
     });
 }
 
 /// Checks that the leader keeps its Lease for longer than the lease duration plus the renew
 /// deadline, and that no operator has restarted.
 fn assert_keeps_leadership(cluster: &Kubernetes) -> Result<()> {
-    let lease = format!("lease/postroad-leader-{ALONE}");
-    let read = |path: &str| cluster.field(ALONE, &lease, path);
+    let lease = format!("lease/postroad-leader-{NAMESPACED_OPERATOR}");
+    let read = |path: &str| cluster.field(NAMESPACED_OPERATOR, &lease, path);
     let (holder, renewed) = ("{.spec.holderIdentity}", "{.spec.renewTime}");
     let before = (read(holder)?, read(renewed)?);
-    std::thread::sleep(LEASE_RUNS_OUT);
+    std::thread::sleep(LEASE_EXPIRY_WAIT);
     let after = (read(holder)?, read(renewed)?);
     ensure!(
         !before.0.is_empty() && before.0 == after.0 && before.1 != after.1,
-        "{before:?}, {LEASE_RUNS_OUT:?} later {after:?}"
+        "{before:?}, {LEASE_EXPIRY_WAIT:?} later {after:?}"
     );
     let starts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
     let operators = "app.kubernetes.io/name=postroad-operator";
-    let starts = cluster.kubectl(&["-n", ALONE, "get", "pods", "-l", operators, "-o", starts])?;
+    let starts = cluster.kubectl(&[
+        "-n",
+        NAMESPACED_OPERATOR,
+        "get",
+        "pods",
+        "-l",
+        operators,
+        "-o",
+        starts,
+    ])?;
     let mut counts = starts.split_whitespace();
     ensure!(
         !starts.is_empty() && counts.all(|count| count == "0"),
@@ -306,19 +331,19 @@ fn assert_keeps_leadership(cluster: &Kubernetes) -> Result<()> {
 /// Deploys a relay until its domain is in effect and has keys, while the cluster-wide operator is
 /// stopped.
 fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
-    let of_all = [
+    let scale_args = [
         "--namespace",
-        OPERATOR,
+        OPERATOR_NAMESPACE,
         "scale",
         "deployment/postroad-operator",
     ];
-    let scale = |count: &str| cluster.kubectl(&[of_all.as_slice(), &[count]].concat());
+    let scale = |count: &str| cluster.kubectl(&[scale_args.as_slice(), &[count]].concat());
     scale("--replicas=0")?;
     let made = (|| {
-        cluster.apply(&uninstall::EPHEMERAL_QUEUE.replace("brief", ALONE))?;
+        cluster.apply(&uninstall::EPHEMERAL_QUEUE.replace("brief", NAMESPACED_OPERATOR))?;
         cluster.apply(
             &uninstall::EDGE_AND_DOMAIN
-                .replace("brief", ALONE)
+                .replace("brief", NAMESPACED_OPERATOR)
                 .replace("inbound:", "outbound: {}\n  inbound:"),
         )?;
         let status = "{.status.conditions[?(@.type=='Programmed')].status}";
@@ -326,8 +351,15 @@ fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
             "its domain is in effect and has keys",
             STARTUP_TIMEOUT,
             || {
-                let programmed = cluster.field(ALONE, "relaydomain/alone", status)?;
-                let keys = cluster.kubectl(&["-n", ALONE, "get", "dkimkeys", "-o", "name"])?;
+                let programmed = cluster.field(NAMESPACED_OPERATOR, "relaydomain/alone", status)?;
+                let keys = cluster.kubectl(&[
+                    "-n",
+                    NAMESPACED_OPERATOR,
+                    "get",
+                    "dkimkeys",
+                    "-o",
+                    "name",
+                ])?;
                 ensure!(
                     programmed == "True" && keys.lines().count() == 2,
                     "{programmed} {keys}"
@@ -342,7 +374,7 @@ fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
 }
 
 /// Checks that promtool accepts all of a chart's alerts, and that each has a test.
-fn rules(cluster: &Kubernetes, name: &str) -> Result<()> {
+fn check_alert_rules(cluster: &Kubernetes, name: &str) -> Result<()> {
     let rules = chart(name).join("rules.yaml");
     let check = ["check", "rules", "--lint=all", "--lint-fatal"];
     let output = run(cluster.promtool().args(check).arg(&rules))?;

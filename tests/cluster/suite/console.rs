@@ -25,7 +25,8 @@ const SHOP_RECIPIENT: &str = "bob@shop-console.test";
 
 /// A running console, and a browser's session with it.
 struct Console {
-    /// Stopped when dropped. The plugin then ends its port-forward.
+    /// The `kubectl postroad console` process. Dropping it stops the console, and the plugin then
+    /// ends its port-forward.
     _process: Process,
     address: String,
     cookie: String,
@@ -55,7 +56,7 @@ impl Console {
             .recv_timeout(SHORT_TIMEOUT)
             .context("no link in time")?;
         let line = line.context("the console ended without a link")??;
-        let address = between(&line, "Console: http://", '/')?;
+        let address = text_between(&line, "Console: http://", '/')?;
         let (_, login) = line.split_once(address).context("no path in the link")?;
         let mut console = Console {
             _process: process,
@@ -63,7 +64,7 @@ impl Console {
             cookie: String::new(),
         };
         let response = console.get(login, 303)?;
-        console.cookie = between(&response, "set-cookie: ", ';')?.to_owned();
+        console.cookie = text_between(&response, "set-cookie: ", ';')?.to_owned();
         Ok(console)
     }
 
@@ -72,10 +73,10 @@ impl Console {
     }
 
     /// Sends a request and returns the whole response. Fails unless the response has `status`.
-    fn request(&self, start: &str, form: &str, status: u16) -> Result<String> {
+    fn request(&self, method_and_path: &str, form: &str, status: u16) -> Result<String> {
         let (address, cookie, length) = (&self.address, &self.cookie, form.len());
         let request = format!(
-            "{start} HTTP/1.1\r\nHost: {address}\r\nCookie: {cookie}\r\nConnection: close\r\n\
+            "{method_and_path} HTTP/1.1\r\nHost: {address}\r\nCookie: {cookie}\r\nConnection: close\r\n\
              Content-Type: application/x-www-form-urlencoded\r\n\
              Content-Length: {length}\r\n\r\n{form}"
         );
@@ -85,20 +86,23 @@ impl Console {
         let mut response = String::new();
         socket.read_to_string(&mut response)?;
         let expected = format!("HTTP/1.1 {status} ");
-        ensure!(response.starts_with(&expected), "{start}: {response}");
+        ensure!(
+            response.starts_with(&expected),
+            "{method_and_path}: {response}"
+        );
         Ok(response)
     }
 
     /// Returns the name of the recipient's queue item in `state`, read from the hold confirmation
     /// form.
-    fn item(&self, recipient: &str, state: &str) -> Result<String> {
+    fn queue_item_name(&self, recipient: &str, state: &str) -> Result<String> {
         let path = format!("/queue/confirm?action=hold&recipient={recipient}&state={state}");
         let page = self.get(&path, 200)?;
-        Ok(between(&page, "name=\"items\" value=\"", '"')?.to_owned())
+        Ok(text_between(&page, "name=\"items\" value=\"", '"')?.to_owned())
     }
 }
 
-fn between<'a>(text: &'a str, start: &str, end: char) -> Result<&'a str> {
+fn text_between<'a>(text: &'a str, start: &str, end: char) -> Result<&'a str> {
     let found = text
         .split_once(start)
         .and_then(|(_, rest)| rest.split_once(end));
@@ -114,20 +118,20 @@ fn the_console_shows_and_changes_only_what_the_role_allows() {
             relay: &relay,
             home: tempfile::tempdir()?,
         };
-        station.section("Install")?;
+        station.run_section("Install")?;
         clean_up(&station)?;
-        station.section("Give access")?;
+        station.run_section("Give access")?;
         station.write_kubeconfig()?;
 
         // The next hop's port is bound but does not listen, so the messages stay in the queue.
         let next_hop = TcpSocket::new_v4()?;
         next_hop.bind(SocketAddr::new(HOST, 0))?;
         let port = next_hop.local_addr()?.port();
-        traffic::declare(&relay, "console", port)?;
+        traffic::declare_domain(&relay, "console", port)?;
         declare_shop(&station, port)?;
         for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
             let message = format!("From: {SENDER}\r\nSubject: waits\r\n\r\nHello.");
-            let reply = smtp::send(relay.edge()?, SENDER, recipient, &message)?;
+            let reply = smtp::send(relay.edge_address()?, SENDER, recipient, &message)?;
             ensure!(reply.starts_with("250"), "{reply}");
         }
         check_roles(&station).and(clean_up(&station))
@@ -170,7 +174,9 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
 
     let find = |console: &Console, recipient: &str, state: &str| {
         let what = format!("the item for {recipient} is {state}");
-        relay.until(&what, SHORT_TIMEOUT, || console.item(recipient, state))
+        relay.until(&what, SHORT_TIMEOUT, || {
+            console.queue_item_name(recipient, state)
+        })
     };
     let item = find(&viewer, MAIL_RECIPIENT, "waiting")?;
     let hold = format!("action=hold&items={item}");
@@ -222,7 +228,8 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The next `Relay::ready` removes the domains and the namespace `shop`.
+/// Drops the test's queued mail and cleans up the workstation. The next `Relay::ready` removes the
+/// domains and the namespace `shop`.
 fn clean_up(station: &Workstation<'_>) -> Result<()> {
     for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
         station.shell(&format!(

@@ -12,7 +12,7 @@ use harness::kubernetes::ExternalMailServer;
 use serde_json::{Value, json};
 
 use crate::operator;
-use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
 
@@ -22,7 +22,7 @@ pub use knot::Knot;
 
 /// Address of the external name server to which CoreDNS forwards `signed.test` and `example.com`
 /// (see `tests/cluster/up`).
-const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
+const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
 /// Annotation that speeds up the operator's clock 600 times: a one-hour hold or grace period takes
 /// six seconds.
 pub const CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
@@ -33,8 +33,9 @@ pub const NETWORK: &str = "172.30.255.0/30";
 /// Timeout for one key lifecycle step: a six-second hold or grace period, plus the DNS checks
 /// before and after it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Prints selector, domain and verdict of each signature; the name server is its argument.
-const VERIFIER: &str = r#"
+/// Python script that prints the selector, domain and verification result of each DKIM signature.
+/// Its argument is the name server's address.
+const VERIFIER_SCRIPT: &str = r#"
 import dkim, dns.resolver, sys
 resolver = dns.resolver.Resolver(configure=False)
 resolver.nameservers = [sys.argv[1]]
@@ -52,9 +53,9 @@ pub struct Domain<'a> {
     /// The relay under test.
     pub relay: &'a Relay<'a>,
     /// The external mail server that receives the domain's messages.
-    pub world: &'a ExternalMailServer,
-    /// Name of its RelayDomain.
-    pub object: &'a str,
+    pub external_server: &'a ExternalMailServer,
+    /// Name of the domain's RelayDomain resource.
+    pub resource_name: &'a str,
     /// The DNS name.
     pub name: &'a str,
 }
@@ -70,11 +71,11 @@ pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -
         let name = format!("{object}.{ZONE}");
         let domain = Domain {
             relay: &relay,
-            world: &world,
-            object,
+            external_server: &world,
+            resource_name: object,
             name: &name,
         };
-        let mut server = domain.serve();
+        let mut server = domain.start_name_server();
         test(&domain, &mut server)
     });
 }
@@ -82,7 +83,7 @@ pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -
 impl Domain<'_> {
     /// Deletes key Secrets left by an earlier run, which the operator would otherwise adopt.
     pub fn delete_old_keys(&self) -> Result<()> {
-        let label = format!("postroad.dev/relay-domain={}", self.object);
+        let label = format!("postroad.dev/relay-domain={}", self.resource_name);
         let delete = ["delete", "secrets", "-l", &label];
         self.relay.kubectl(&delete).map(drop)
     }
@@ -94,7 +95,7 @@ impl Domain<'_> {
         relay.patch_spec("relaycluster", &json!({"access": {"networks": [NETWORK]}}))?;
         let domain = json!({
             "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain",
-            "metadata": {"name": self.object, "namespace": "mail", "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
+            "metadata": {"name": self.resource_name, "namespace": "mail", "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
             "spec": {"domain": self.name, "outbound": {"networks": [NETWORK], "dkim": dkim}},
         });
         relay.cluster.apply(&domain.to_string())?;
@@ -102,21 +103,23 @@ impl Domain<'_> {
     }
 
     /// Starts a name server for the domain's zone, without DKIM records.
-    pub fn serve(&self) -> Knot {
+    pub fn start_name_server(&self) -> Knot {
         let zone = self.zone(&[]);
         let zones = [(self.name, zone.as_str())];
-        knot::Knot::start_by(SERVER, 53, &zones, |program| self.world.command(program))
+        knot::Knot::start_with_command(NAME_SERVER, 53, &zones, |program| {
+            self.external_server.command(program)
+        })
     }
 
     /// Replaces the zone's TXT records with `records`.
     pub fn publish(&self, server: &mut Knot, records: &[(String, String)]) {
-        server.zone(self.name, &self.zone(records));
+        server.replace_zone(self.name, &self.zone(records));
     }
 
     /// Returns the zone file with these records. TXT values are split into strings of at most 255
     /// bytes.
     fn zone(&self, records: &[(String, String)]) -> String {
-        let mut text = format!("@ 60 NS ns1\nns1 A {SERVER}\nmx 5 A {SERVER}\n");
+        let mut text = format!("@ 60 NS ns1\nns1 A {NAME_SERVER}\nmx 5 A {NAME_SERVER}\n");
         for (name, value) in records {
             let value: Vec<char> = value.chars().collect();
             let parts = value
@@ -128,17 +131,21 @@ impl Domain<'_> {
     }
 
     fn reference(&self) -> String {
-        format!("relaydomain/{}", self.object)
+        format!("relaydomain/{}", self.resource_name)
     }
 
     /// Waits until the status lists `count` DKIM records to publish, and returns their names and
     /// values.
-    pub fn records(&self, count: usize) -> Result<Vec<(String, String)>> {
-        self.records_in(MAIL, count)
+    pub fn wait_for_records(&self, count: usize) -> Result<Vec<(String, String)>> {
+        self.wait_for_records_in(MAIL_NAMESPACE, count)
     }
 
-    /// Like `records`, for a RelayDomain in `namespace`.
-    pub fn records_in(&self, namespace: &str, count: usize) -> Result<Vec<(String, String)>> {
+    /// Like `wait_for_records`, for a RelayDomain in `namespace`.
+    pub fn wait_for_records_in(
+        &self,
+        namespace: &str,
+        count: usize,
+    ) -> Result<Vec<(String, String)>> {
         self.relay.until("keys are made", SHORT_TIMEOUT, || {
             let reference = self.reference();
             let status = ["-n", namespace, "get", &reference, "-o", "json"];
@@ -182,7 +189,9 @@ impl Domain<'_> {
     /// Sends a message from the domain to an external user.
     pub fn send(&self, user: &str) -> Result<()> {
         let pods = self.relay.pods("edgepool")?;
-        let edge = self.relay.edge_at(pods.first().context("no edge")?)?;
+        let edge = self
+            .relay
+            .edge_pod_address(pods.first().context("no edge")?)?;
         let (from, to) = (format!("alice@{}", self.name), format!("{user}@world.test"));
         let message = format!("From: {from}\r\nTo: {to}\r\nSubject: signed?\r\n\r\nOne line.");
         let answer = smtp::send(edge, &from, &to, &message)?;
@@ -193,10 +202,12 @@ impl Domain<'_> {
     /// Waits until the external user has `messages` messages. Verifies all signatures of the last
     /// one and returns their selectors.
     pub fn verify_last_message(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
-        let message = self.world.mailbox(user, messages, SHORT_TIMEOUT)?;
+        let message = self
+            .external_server
+            .mailbox(user, messages, SHORT_TIMEOUT)?;
         let message = message.last().context("no message")?;
         let mut verifier = Command::new("/usr/bin/python3")
-            .args(["-c", VERIFIER, &SERVER.to_string()])
+            .args(["-c", VERIFIER_SCRIPT, &NAME_SERVER.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;

@@ -23,9 +23,9 @@ const SEQUENTIAL_DOMAINS: usize = 5;
 /// Limit on the median time from a new domain's watch event until every ready node has the domain.
 const MAX_MEDIAN_LATENCY: Duration = Duration::from_secs(1);
 /// Spec fragment for a domain whose mail is signed.
-const SIGNED: &str = ", outbound: {networks: [10.0.0.0/8]}";
+const SIGNED_DOMAIN_SPEC: &str = ", outbound: {networks: [10.0.0.0/8]}";
 /// JSONPath of the status of a domain's `Programmed` condition.
-const PROGRAMMED: &str = "{.status.conditions[?(@.type=='Programmed')].status}";
+const PROGRAMMED_STATUS_PATH: &str = "{.status.conditions[?(@.type=='Programmed')].status}";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
@@ -35,7 +35,8 @@ fn many_domains_reach_every_edge_and_are_rejected_after_deletion() {
     });
 }
 
-/// Creates many domains, prints the cost, and deletes them.
+/// Creates many RelayDomains, prints the time and operator memory that this takes, and deletes
+/// them.
 pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
     let cluster = relay.cluster;
     let open = json!({
@@ -49,8 +50,8 @@ pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
     cluster.kubectl(&["delete", "namespace", "many"])?;
     for pod in relay.pods("edgepool")? {
         relay.until("no edge takes mail to them", SHORT_TIMEOUT, || {
-            let edge = relay.edge_at(&pod)?;
-            let answer = smtp::recipient(edge, "a@origin.test", "anybody@d0.many.test")?;
+            let edge = relay.edge_pod_address(&pod)?;
+            let answer = smtp::rcpt_reply(edge, "a@origin.test", "anybody@d0.many.test")?;
             ensure!(answer.starts_with("550"), "{pod}: {answer}");
             Ok(())
         })?;
@@ -60,7 +61,7 @@ pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
 }
 
 /// Returns a RelayDomain manifest with `more` appended to its spec.
-fn domain(name: &str, more: &str) -> String {
+fn domain_manifest(name: &str, more: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: many}}\nspec: \
          {{clusterRef: {{name: postroad, namespace: mail}}, domain: {name}.many.test, inbound: {{targets: [{{host: mx.test}}]}}{more}}}\n"
@@ -74,7 +75,7 @@ fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
     let mut all = Vec::new();
     for number in 0..SEQUENTIAL_DOMAINS {
         let name = format!("one{number}");
-        relay.cluster.apply(&domain(&name, ""))?;
+        relay.cluster.apply(&domain_manifest(&name, ""))?;
         let seen = watch.wait(|line| line.split(' ').next() == Some(name.as_str()))?;
         let programmed = watch.wait(|line| line == format!("{name} True"))?;
         all.push(programmed - seen);
@@ -95,13 +96,13 @@ fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
 fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
     let cluster = relay.cluster;
     let all: String = (0..count)
-        .map(|number| domain(&format!("d{number}"), SIGNED))
+        .map(|number| domain_manifest(&format!("d{number}"), SIGNED_DOMAIN_SPEC))
         .collect();
     let timeout = size(STARTUP_TIMEOUT, 4 * STARTUP_TIMEOUT);
-    let (before, start) = (requests(cluster)?, Instant::now());
+    let (before, start) = (api_request_count(cluster)?, Instant::now());
     cluster.apply(&all)?;
     let applied = start.elapsed();
-    let path = format!("{{range .items[*]}}{PROGRAMMED}{{\" \"}}{{end}}");
+    let path = format!("{{range .items[*]}}{PROGRAMMED_STATUS_PATH}{{\" \"}}{{end}}");
     relay.until("every domain is in effect", timeout, || {
         let seen = cluster.field("many", "relaydomains", &path)?;
         let yes = seen
@@ -124,7 +125,10 @@ fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
     })?;
     let made = start.elapsed();
     wait_until_accepted(relay, &format!("anybody@d{}.many.test", count - 1))?;
-    let (rss, request_count) = (operator::rss()?, requests(cluster)? - before);
+    let (rss, request_count) = (
+        operator::max_rss_kib()?,
+        api_request_count(cluster)? - before,
+    );
     eprintln!(
         "{count} domains: applied in {applied:?}, in effect at every node after {programmed:?}, with both keys after \
          {made:?}; {request_count:.0} requests to the API server by all its clients; operator {} MiB",
@@ -135,7 +139,7 @@ fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
 }
 
 /// Returns the number of requests that the API server has served.
-fn requests(cluster: &Kubernetes) -> Result<f64> {
+fn api_request_count(cluster: &Kubernetes) -> Result<f64> {
     let metrics = cluster.kubectl(&["get", "--raw", "/metrics"])?;
     let lines = metrics.lines();
     let counts = lines.filter(|line| line.starts_with("apiserver_request_total{"));
@@ -151,7 +155,7 @@ struct Watch {
 
 impl Watch {
     fn start(cluster: &Kubernetes) -> Result<Watch> {
-        let path = format!("jsonpath={{.metadata.name}} {PROGRAMMED}{{\"\\n\"}}");
+        let path = format!("jsonpath={{.metadata.name}} {PROGRAMMED_STATUS_PATH}{{\"\\n\"}}");
         let get = ["-n", "many", "get", "relaydomains", "--watch", "-o", &path];
         let mut kubectl = cluster.command(&get).stdout(Stdio::piped()).spawn()?;
         let output = BufReader::new(kubectl.stdout.take().context("it is piped")?);

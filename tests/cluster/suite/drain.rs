@@ -12,7 +12,7 @@ use harness::process::Verdict;
 use serde_json::json;
 
 use crate::administrator;
-use crate::relay::{MAIL, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// Number of queued messages.
@@ -54,18 +54,19 @@ fn check_drain(name: &str, cascade: &str) {
                 Ok(())
             },
         )?;
-        let back = Arc::new(AtomicBool::new(false));
-        let is_back = back.clone();
-        let judge = move |_| match is_back.load(Ordering::SeqCst) {
+        let next_hop_up = Arc::new(AtomicBool::new(false));
+        let is_next_hop_up = next_hop_up.clone();
+        let judge = move |_| match is_next_hop_up.load(Ordering::SeqCst) {
             true => Verdict::Accept,
             false => Verdict::Defer,
         };
-        let mut traffic = Traffic::start_with_judge(&relay, name, Box::new(judge))?;
+        let mut traffic = Traffic::start_with_verdicts(&relay, name, Box::new(judge))?;
         traffic.wait_for_acks(MESSAGES)?;
         traffic.stop();
 
         if cascade == "foreground" {
-            // The domain's route must remain for the queued mail.
+            // Delete the RelayDomain first. Its route must remain until the queued mail is
+            // delivered.
             relay.kubectl(&["delete", "relaydomain", name])?;
         }
         let start = Instant::now();
@@ -73,7 +74,7 @@ fn check_drain(name: &str, cascade: &str) {
             "uninstall",
             "relay",
             "--namespace",
-            MAIL,
+            MAIL_NAMESPACE,
             "--cascade",
             cascade,
         ];
@@ -97,7 +98,7 @@ fn check_drain(name: &str, cascade: &str) {
             "somebody still accepts mail"
         );
 
-        back.store(true, Ordering::SeqCst);
+        next_hop_up.store(true, Ordering::SeqCst);
         let start = Instant::now();
         traffic.verify_delivery(MAX_ACCEPT_GAP)?;
         eprintln!(

@@ -12,7 +12,7 @@ use crate::traffic::Traffic;
 /// deadline; new pods then start and elect leaders.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(60);
 
-fn uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {
+fn queue_pod_uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {
     let queue = ["get", "pods", "-l", "app.kubernetes.io/component=queue"];
     let uids = ["-o", "jsonpath={.items[*].metadata.uid}"];
     let uids = relay.kubectl(&[queue.as_slice(), &uids].concat())?;
@@ -25,7 +25,7 @@ fn queue_recovers_without_loss_after_all_pods_terminate() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "ended")?;
-        let (before, pods) = (uids(&relay)?, relay.pods("queuepool")?);
+        let (before, pods) = (queue_pod_uids(&relay)?, relay.pods("queuepool")?);
         ensure!((before.len(), pods.len()) == (3, 3), "{pods:?}");
         let start = Instant::now();
         for pod in &pods {
@@ -33,7 +33,7 @@ fn queue_recovers_without_loss_after_all_pods_terminate() {
             relay.kubectl(&["patch", "pod", pod, "--type=merge", "-p", deadline])?;
         }
         relay.until("all of them are other pods", STARTUP_TIMEOUT, || {
-            let now = uids(&relay)?;
+            let now = queue_pod_uids(&relay)?;
             ensure!(
                 now.len() == 3 && now.is_disjoint(&before),
                 "{before:?} {now:?}"
@@ -45,6 +45,6 @@ fn queue_recovers_without_loss_after_all_pods_terminate() {
         eprintln!("it accepts again after {:?}", start.elapsed());
         relay.wait_for_replicas("queuepool", 3)?;
         ensure!(relay.pods("queuepool")? == pods, "not the same nodes");
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }

@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 
 use harness::kubernetes::Kubernetes;
 
-use crate::relay::OPERATOR;
+use crate::relay::OPERATOR_NAMESPACE;
 
 thread_local! {
-    /// The state before the running test's clean-up changed it.
+    /// The cluster diagnostics captured before the running test's clean-up changed the cluster.
     static SAVED_STATE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Saves the current cluster state for [`report`]. Call it from a `Drop` that removes pods and
 /// cannot know whether the test failed.
 pub fn save_state(cluster: &Kubernetes) {
-    let state = describe(cluster, OPERATOR);
+    let state = describe(cluster, OPERATOR_NAMESPACE);
     SAVED_STATE.set(Some(state));
 }
 
@@ -37,7 +37,7 @@ fn describe(cluster: &Kubernetes, namespace: &str) -> String {
     // The kind is unknown until the operator's chart is installed.
     let relays = cluster.kubectl(&["get", "relayclusters", "-A", "-o", path]);
     let relays = relays.unwrap_or_default();
-    let mut namespaces = BTreeSet::from([namespace, OPERATOR]);
+    let mut namespaces = BTreeSet::from([namespace, OPERATOR_NAMESPACE]);
     namespaces.extend(relays.split_whitespace());
     for namespace in namespaces {
         text.push_str(&cluster.diagnostics(namespace));

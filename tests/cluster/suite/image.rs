@@ -11,14 +11,14 @@ use harness::kubernetes::{IMAGE, Kubernetes};
 use serde_json::json;
 
 use crate::readme::section;
-use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT};
+use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
 use crate::terminal::Terminal;
 
 const PAGE: &str = "docs/image.md";
 
-/// The registry has the digest of the build, and its image has the attested SBOM. SPDX's own
-/// validator accepts that SBOM, and it names the programs by checksum and every crate whose source
-/// paths are in them.
+/// Shell script that checks the pushed image. The registry must have the digest of the build, and
+/// the image must contain the attested SBOM. SPDX's validator must accept the SBOM, which must list
+/// the binaries by checksum and every crate whose source paths occur in them.
 const CHECK_SBOM: &str = r#"
 [ "$(tar -xOf postroad.tar index.json | jq -r '.manifests[0].digest')" = "$digest" ]
 skopeo copy "docker://$repository@$digest" dir:pulled
@@ -33,8 +33,8 @@ LC_ALL=C grep -aohE 'registry/src/[[:alnum:]._-]+/[[:alnum:]._+-]+/src/' bin/* |
 [ -z "$(comm -13 listed linked)" ]
 "#;
 
-/// The API server validates every manifest and example, and the bundle grants the rights that Helm
-/// installed.
+/// Shell script that checks the OLM bundle. The API server must accept every manifest and example,
+/// and the bundle must grant the same permissions as the Helm chart.
 const CHECK_BUNDLE: &str = r#"
 kubectl apply --server-side -f "$tools/clusterserviceversions.yaml"
 trap 'kubectl delete -f "$tools/clusterserviceversions.yaml"' EXIT
@@ -51,9 +51,9 @@ kubectl get clusterrole postroad-operator system:auth-delegator -o json \
 skopeo inspect "docker://$repository-bundle:0.2.0" | jq -e '.Labels["operators.operatorframework.io.bundle.package.v1"] == "postroad"'
 "#;
 
-/// Sets up a sandbox for Podman, with loopback networking only and private `/etc`, `/run` and
-/// `/var/lib`.
-const MACHINE: &str = r#"
+/// Shell script that sets up a sandbox for Podman, with loopback networking only and private
+/// `/etc`, `/run` and `/var/lib`.
+const SANDBOX_SETUP: &str = r#"
 ip link set lo up
 cp -a /etc etc
 mount --bind etc /etc
@@ -67,7 +67,8 @@ trap 'podman logs postroad; podman rm --force --time 0 postroad' EXIT
 retry() { for _ in $(seq 60); do if "$@"; then return; fi; sleep 0.5; done; false; }
 "#;
 
-/// The next hop is down, so the message waits in the volume.
+/// Shell script that sends a message to the container and checks that it is stored in the volume.
+/// The message stays queued because the next hop is down.
 const CHECK_CONTAINER: &str = "
 retry swaks --server 127.0.0.1:2525 --helo client.test --from alice@example.com --to bob@example.com --body in-the-volume --hide-all
 podman exec postroad postroad queue summary | grep '^1 message'
@@ -150,12 +151,13 @@ fn the_pushed_image_has_a_signature_a_valid_sbom_and_a_valid_bundle() {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
+fn charts_install_by_digest_and_upgrade_reaches_all_pools() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let pushed = PushedImage::new(cluster, &[])?;
         let image = format!("{}@{}", pushed.repository, pushed.digest);
-        // The node cannot reach this machine's loopback, so ctr pulls for it.
+        // The Kubernetes node cannot reach the registry on this machine's loopback, so pull the
+        // image into its containerd with `ctr`.
         let socket = cluster.dir.join("containerd.sock");
         pushed.run(&format!(
             "ctr --address '{}' --namespace k8s.io images pull --plain-http {image}",
@@ -165,7 +167,7 @@ fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
         pushed.run(&section(PAGE, "Install by digest")?)?;
         relay.wait_for_image(&image)?;
         let path = "{.spec.template.spec.containers[0].image}";
-        let operator = cluster.field(OPERATOR, "deployment/postroad-operator", path)?;
+        let operator = cluster.field(OPERATOR_NAMESPACE, "deployment/postroad-operator", path)?;
         ensure!(operator == image, "the operator runs {operator}");
         let hook = pushed.run(r#"helm template charts/postroad-cluster --kube-version 1.33.0 --show-only templates/test.yaml \
                 --set "test.to=bob@example.com,cluster.image=$repository@$digest""#)?;
@@ -173,7 +175,7 @@ fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
 
         relay.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
         relay.wait_for_image(IMAGE)?;
-        // The next test installs the charts with their defaults.
+        // Uninstall, so that the next test installs the charts with their defaults.
         relay.uninstall()
     });
 }
@@ -188,7 +190,7 @@ fn podman_runs_the_image_with_its_queue_in_a_volume() -> Result<()> {
     terminal.run(build)?;
     fs::write(
         terminal.file("machine"),
-        [MACHINE, start, CHECK_CONTAINER].concat(),
+        [SANDBOX_SETUP, start, CHECK_CONTAINER].concat(),
     )?;
     let unshare = "unshare --mount --net --pid --fork --mount-proc --kill-child";
     terminal.run(&format!(

@@ -22,7 +22,7 @@ fn imported_key_signs_once_published_until_managed_keys_take_over() {
         )?;
         let own: BTreeSet<String> = ["mine".to_owned()].into();
 
-        let records = domain.records(1)?;
+        let records = domain.wait_for_records(1)?;
         ensure!(
             records[0].0.starts_with("mine._domainkey.own.signed.test"),
             "{records:?}"
@@ -37,7 +37,7 @@ fn imported_key_signs_once_published_until_managed_keys_take_over() {
 
         // The imported key signs until the managed keys are active.
         domain.declare(&json!({"mode": "Managed", "keys": []}))?;
-        let records = domain.records(3)?;
+        let records = domain.wait_for_records(3)?;
         ensure!(
             domain.send_and_verify("carl")? == own,
             "nobody signs meanwhile"

@@ -8,14 +8,14 @@ use anyhow::{Result, ensure};
 use harness::kubernetes::{HOST, HOST_V6};
 
 use crate::machines::Machines;
-use crate::relay::{MAIL, OPERATOR, Relay, SERVICE_PORT, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay, SERVICE_PORT, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::Traffic;
 
 /// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
-fn addresses(words: &str) -> Result<Vec<IpAddr>> {
+fn parse_addresses(words: &str) -> Result<Vec<IpAddr>> {
     let parsed = words.split_whitespace().map(str::parse::<IpAddr>);
     Ok(parsed.collect::<Result<_, _>>()?)
 }
@@ -23,9 +23,10 @@ fn addresses(words: &str) -> Result<Vec<IpAddr>> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn dual_stack_pods_accept_and_deliver_over_both_families() {
-    crate::with_diagnostics(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL_NAMESPACE, |cluster| {
         let relay = Relay::ready(cluster)?;
-        let service = addresses(&relay.field("service/postroad-edge", "{.spec.clusterIPs[*]}")?)?;
+        let service =
+            parse_addresses(&relay.field("service/postroad-edge", "{.spec.clusterIPs[*]}")?)?;
         ensure!(
             matches!(service[..], [IpAddr::V4(_), IpAddr::V6(_)]),
             "the edges' Service has {service:?}"
@@ -38,7 +39,8 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
             relay.until(&format!("{edge} greets"), SHORT_TIMEOUT, || {
                 smtp::Session::open(edge)
             })?;
-            Traffic::between(&relay, name, edge, next_hop)?.end(MAX_ACCEPT_GAP)?;
+            Traffic::start_with_addresses(&relay, name, edge, next_hop)?
+                .stop_and_verify(MAX_ACCEPT_GAP)?;
         }
         Ok(())
     });
@@ -47,18 +49,24 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up --ipv6-only"]
 fn ipv6_only_pods_on_two_machines_accept_and_deliver() {
-    crate::with_diagnostics(MAIL, |cluster| {
-        let api =
-            addresses(&cluster.field("default", "service/kubernetes", "{.spec.clusterIP}")?)?;
+    crate::with_diagnostics(MAIL_NAMESPACE, |cluster| {
+        let api = parse_addresses(&cluster.field(
+            "default",
+            "service/kubernetes",
+            "{.spec.clusterIP}",
+        )?)?;
         ensure!(
             matches!(api[..], [IpAddr::V6(_)]),
             "this cluster has IPv4; run: tests/cluster/run ipv6_only"
         );
         let machines = Machines::add(1);
         let relay = Relay::ready(cluster)?;
-        for namespace in [OPERATOR, MAIL] {
-            let found =
-                addresses(&cluster.field(namespace, "pods", "{.items[*].status.podIPs[*].ip}")?)?;
+        for namespace in [OPERATOR_NAMESPACE, MAIL_NAMESPACE] {
+            let found = parse_addresses(&cluster.field(
+                namespace,
+                "pods",
+                "{.items[*].status.podIPs[*].ip}",
+            )?)?;
             ensure!(
                 !found.is_empty() && found.iter().all(IpAddr::is_ipv6),
                 "pods of {namespace} have {found:?}"
@@ -73,12 +81,13 @@ fn ipv6_only_pods_on_two_machines_accept_and_deliver() {
             "the queue runs only on {used:?}"
         );
 
-        let traffic = Traffic::between(&relay, "six", relay.edge()?, HOST_V6)?;
+        let traffic = Traffic::start_with_addresses(&relay, "six", relay.edge_address()?, HOST_V6)?;
         relay.wait("relaydomain/six", "condition=Programmed", SHORT_TIMEOUT)?;
         traffic.wait_for_acks(100)?;
-        // The drain gives pods new addresses, which the others must find by AAAA records.
+        // Removing the extra node drains it, so its pods get new addresses. Their peers must find
+        // those through AAAA records.
         drop(machines);
         relay.wait_until_ready()?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }

@@ -4,8 +4,8 @@ use anyhow::Result;
 use harness::child::run;
 use harness::kubernetes::Kubernetes;
 
-/// The node that `tests/cluster/up` starts.
-const FIRST: &str = "local";
+/// Name of the Kubernetes node that `tests/cluster/up` starts.
+const FIRST_NODE: &str = "local";
 
 /// The nodes that a test added. They are drained and removed when this is dropped.
 pub struct Machines {
@@ -30,7 +30,7 @@ impl Machines {
 
     /// Returns the names of all nodes, the original node first.
     pub fn names(&self) -> Vec<String> {
-        let mut names = vec![FIRST.to_owned()];
+        let mut names = vec![FIRST_NODE.to_owned()];
         names.extend_from_slice(&self.added);
         names
     }
@@ -44,8 +44,9 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         crate::failure::save_state(&self.cluster);
-        // Each pod moves once, to the first node, which the test may have cordoned.
-        let mut outcomes = vec![self.cluster.kubectl(&["uncordon", FIRST])];
+        // Uncordon the first node (the test may have cordoned it) and cordon the added ones, so
+        // that each pod moves only once.
+        let mut outcomes = vec![self.cluster.kubectl(&["uncordon", FIRST_NODE])];
         for name in &self.added {
             outcomes.push(self.cluster.kubectl(&["cordon", name]));
         }

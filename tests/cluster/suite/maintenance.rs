@@ -15,8 +15,9 @@ use crate::traffic::Traffic;
 const PAGE: &str = "docs/maintenance.md";
 /// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
-/// Longer than the default `acceptSeconds`, and well within the manual's.
-const PAST_DEFAULT: Duration = Duration::from_secs(7);
+/// Longer than the default `acceptSeconds` (how long a terminating edge keeps accepting
+/// connections), and well below the value that the manual sets.
+const PAST_DEFAULT_ACCEPT_PERIOD: Duration = Duration::from_secs(7);
 
 fn run_section(relay: &Relay<'_>, page: &str, section: &str) -> Result<String> {
     let lines = shell_block(page, &format!("\n## {section}\n"), 0)?;
@@ -38,14 +39,15 @@ fn wait_for_reason(relay: &Relay<'_>, kind: &str, type_: &str, reason: &str) -> 
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn copies_spread_over_machines_and_one_is_drained_under_load() {
+fn replicas_spread_over_nodes_and_survive_a_drain_under_load() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         wait_for_reason(&relay, "queuepool", "CopiesSpread", "TooFewMachines")?;
         let machines = Machines::add(2);
         let names = machines.names();
         let traffic = Traffic::start(&relay, "machines")?;
-        // Follow the advice in the condition's message.
+        // Delete the queue pods one by one so that they are rescheduled, as the `CopiesSpread`
+        // condition's message advises.
         for pod in &relay.pods("queuepool")?[1..] {
             relay.kubectl(&["delete", "pod", pod])?;
             relay.wait_for_replicas("queuepool", 3)?;
@@ -57,7 +59,8 @@ fn copies_spread_over_machines_and_one_is_drained_under_load() {
             ensure!(names.iter().all(|name| listed.contains(name)), "{listed}");
         }
 
-        // The machine to be drained gets a pod of every pool.
+        // Cordon the other two nodes and scale up, so that the node to be drained gets a pod of
+        // every pool.
         cluster.kubectl(&["cordon", &names[0], &names[2]])?;
         for pool in ["edgepool", "deliverypool"] {
             relay.scale(pool, 3)?;
@@ -67,7 +70,8 @@ fn copies_spread_over_machines_and_one_is_drained_under_load() {
         let there = format!("--field-selector=spec.nodeName={}", names[1]);
         let pods = || relay.kubectl(&["get", "pods", &there, "-o", "name"]);
         ensure!(pods()?.lines().count() == 3, "{}", pods()?);
-        // The autoscaler evicts as a drain does, but only pods that allow it.
+        // The cluster autoscaler evicts only pods that are annotated as safe to evict, so check for
+        // the annotations.
         let manifests = relay.kubectl(&["get", "pods", &there, "-o", "yaml"])?;
         for note in ["evict: \"true\"", "evict-local-volumes: journal"] {
             let note = format!("cluster-autoscaler.kubernetes.io/safe-to-{note}");
@@ -78,7 +82,7 @@ fn copies_spread_over_machines_and_one_is_drained_under_load() {
             relay.wait_for_replicas(pool, 3)?;
         }
         traffic.wait_for_acks(100)?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
@@ -108,9 +112,9 @@ fn restarts_wait_for_window_and_terminating_edge_still_accepts() {
         run_section(&relay, PAGE, "Override the windows")?;
         relay.wait_for_replicas("edgepool", 2)?;
         let pod = relay.pods("edgepool")?.remove(0);
-        let edge = relay.edge_at(&pod)?;
+        let edge = relay.edge_pod_address(&pod)?;
         relay.kubectl(&["delete", "pod", &pod, "--wait=false"])?;
-        std::thread::sleep(PAST_DEFAULT);
+        std::thread::sleep(PAST_DEFAULT_ACCEPT_PERIOD);
         let connection = TcpStream::connect_timeout(&edge, SHORT_TIMEOUT);
         ensure!(connection.is_ok(), "the leaving edge: {connection:?}");
         Ok(())

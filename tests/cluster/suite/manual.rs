@@ -1,14 +1,15 @@
 //! Runs, verbatim, the manual's Kubernetes commands that no other test covers.
 
 use anyhow::{Context, ensure};
-use harness::kubernetes::checkout;
+use harness::kubernetes::repo_root;
 
 use crate::readme::{section, shell_block};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::terminal::Terminal;
 
-/// Page, section and block index. The queries of `docs/kubernetes.md` are tested in
-/// `administrator.rs`, and the uninstall commands in `uninstall.rs`.
+/// The manual's shell blocks to run, as (page, section, block index). The queries of
+/// `docs/kubernetes.md` are tested in `administrator.rs`, and the uninstall commands in
+/// `uninstall.rs`.
 const BLOCKS: [(&str, &str, usize); 7] = [
     ("docs/hostname.md", "\n## Without a name\n", 0),
     ("docs/uninstall.md", "\n## How to look\n", 0),
@@ -41,7 +42,7 @@ spec: {domain: example.com, inbound: {targets: [{host: mx.example.com}]}}
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn the_manual_gives_commands_that_work() {
+fn manual_commands_succeed() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         for (page, section, number) in BLOCKS {
@@ -54,11 +55,12 @@ fn the_manual_gives_commands_that_work() {
             let output = cluster.shell(&lines.join("\n"));
             output.with_context(|| format!("{page},{section}"))?;
         }
-        // The API server checks these without storing the result: other tests still need the relay.
+        // Run the uninstall commands as server-side dry runs, because other tests still need the
+        // relay.
         let dry = "kubectl() { command kubectl \"$@\" --dry-run=server; }";
         let remove = shell_block("docs/uninstall.md", "\n## No operator runs any more\n", 0)?;
         cluster.shell(&format!("{dry}\n{remove}"))?;
-        let page = std::fs::read_to_string(checkout().join("docs/uninstall.md"))?;
+        let page = std::fs::read_to_string(repo_root().join("docs/uninstall.md"))?;
         for command in page.split('`').filter(|span| span.starts_with("kubectl ")) {
             let guard = if command.contains(" get ") { "" } else { dry };
             cluster.shell(&format!("{guard}\n{command}"))?;
@@ -83,7 +85,7 @@ fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
         let label = "postroad.dev/relay-domain=example-com";
         let secrets = || relay.kubectl(&["get", "secrets", "-l", label, "-o", "name"]);
         relay.kubectl(&["delete", "secrets", "-l", label])?;
-        cluster.shell(&crate::readme::block(1)?)?;
+        cluster.shell(&crate::readme::install_step(1)?)?;
         relay.until(
             "the records are shown, and reported as unpublished",
             SHORT_TIMEOUT,

@@ -6,50 +6,52 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::relay::{OPERATOR, Relay};
+use crate::relay::{OPERATOR_NAMESPACE, Relay};
 
 /// The operator's process name, which the kernel truncates to 15 characters.
-const COMM: &str = "postroad-operat";
+const PROCESS_NAME: &str = "postroad-operat";
 
 /// The operator's Deployment.
 const DEPLOYMENT: &str = "deployment/postroad-operator";
 /// The file written by `operator/src/fail_point.rs`, relative to the kubelet's pod directory.
 const FAIL_POINT_LOG: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
 
-/// Makes the operator crash after each write for a queue pool.
+/// Environment setting that makes the operator crash after each write for a queue pool.
 pub const CRASH_AFTER_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
-/// Makes the operator honour the test clock annotation on domains.
+/// Environment setting that makes the operator honour the annotation that speeds up a domain's DKIM
+/// key clock.
 pub const TEST_CLOCK: &str = "POSTROAD_TEST_CLOCK=true";
-/// `kubectl set env` arguments that unset both variables.
+/// `kubectl set env` arguments that unset the operator's fail point and test clock variables.
 const UNSET_TEST_ENV: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
 
 /// Restarts the operator with `variable` in its environment.
 pub fn restart_with_env(relay: &Relay<'_>, variable: &str) -> Result<()> {
-    set(relay, &[variable])
+    set_env(relay, &[variable])
 }
 
 /// Restores the operator's environment to the chart's defaults.
 pub fn reset_env(relay: &Relay<'_>) -> Result<()> {
-    set(relay, &UNSET_TEST_ENV)
+    set_env(relay, &UNSET_TEST_ENV)
 }
 
-fn set(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
-    let ours = |rest: &[&str]| {
-        let all = [["--namespace", OPERATOR].as_slice(), rest].concat();
+fn set_env(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
+    let operator_kubectl = |rest: &[&str]| {
+        let all = [["--namespace", OPERATOR_NAMESPACE].as_slice(), rest].concat();
         relay.cluster.kubectl(&all).map(drop)
     };
-    ours(&[["set", "env", DEPLOYMENT].as_slice(), variables].concat())?;
-    ours(&["rollout", "status", DEPLOYMENT, "--timeout=2m"])
+    operator_kubectl(&[["set", "env", DEPLOYMENT].as_slice(), variables].concat())?;
+    operator_kubectl(&["rollout", "status", DEPLOYMENT, "--timeout=2m"])
 }
 
 /// Returns the writes after which an operator crashed since the last call. Deletes each crashed
 /// pod, so that its replacement starts without backoff.
 pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
     let cluster = relay.cluster;
-    let in_ours = |rest: &[&str]| cluster.kubectl(&[["-n", OPERATOR].as_slice(), rest].concat());
+    let operator_kubectl =
+        |rest: &[&str]| cluster.kubectl(&[["-n", OPERATOR_NAMESPACE].as_slice(), rest].concat());
     let uids = "jsonpath={range .items[*]}{.metadata.name} {.metadata.uid}{\"\\n\"}{end}";
     let mut writes = Vec::new();
-    for line in in_ours(&["get", "pods", "-o", uids])?.lines() {
+    for line in operator_kubectl(&["get", "pods", "-o", uids])?.lines() {
         let Some((pod, uid)) = line.split_once(' ') else {
             continue;
         };
@@ -64,7 +66,7 @@ pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
             continue;
         }
         writes.extend(notes.lines().map(str::to_owned));
-        in_ours(&["delete", "pod", pod, "--force", "--grace-period=0"])?;
+        operator_kubectl(&["delete", "pod", pod, "--force", "--grace-period=0"])?;
     }
     Ok(writes)
 }
@@ -74,7 +76,9 @@ fn processes() -> Result<Vec<PathBuf>> {
     let all = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
     // A process that has just exited has no `comm` file.
     let comm = |process: &PathBuf| fs::read_to_string(process.join("comm")).unwrap_or_default();
-    Ok(all.filter(|process| comm(process).trim() == COMM).collect())
+    Ok(all
+        .filter(|process| comm(process).trim() == PROCESS_NAME)
+        .collect())
 }
 
 /// Sends SIGKILL to the Lease holder, so that it cannot release the Lease. Returns `false` if the
@@ -83,7 +87,7 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
     let lease = "lease/postroad-leader";
     let holder = relay
         .cluster
-        .field(OPERATOR, lease, "{.spec.holderIdentity}")?;
+        .field(OPERATOR_NAMESPACE, lease, "{.spec.holderIdentity}")?;
     let Some((pod, _)) = holder.split_once('_') else {
         return Ok(false);
     };
@@ -103,7 +107,7 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
 }
 
 /// Returns the largest resident set size of the operator processes, in KiB.
-pub fn rss() -> Result<u64> {
+pub fn max_rss_kib() -> Result<u64> {
     let mut largest = None;
     for process in processes()? {
         // The process may have exited since it was listed.

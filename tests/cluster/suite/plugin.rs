@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::readme::shell_block;
-use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT};
+use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
 use crate::{smtp, traffic};
 
 const PAGE: &str = "docs/kubectl.md";
@@ -38,19 +38,19 @@ impl Workstation<'_> {
         self.relay.cluster.shell(&format!("{setup}\n{lines}"))
     }
 
-    pub fn section(&self, name: &str) -> Result<String> {
+    pub fn run_section(&self, name: &str) -> Result<String> {
         self.shell(&shell_block(PAGE, &format!("\n## {name}\n"), 0)?)
     }
 
-    /// Runs a queue command on the test's message.
-    fn queue(&self, command: &str, flags: &str) -> Result<String> {
+    /// Runs a `kubectl postroad queue` subcommand on the test message, selected by its recipient.
+    fn run_queue_command(&self, command: &str, flags: &str) -> Result<String> {
         self.shell(&format!(
             "kubectl postroad queue {command} --recipient {RECIPIENT} -o json {flags}"
         ))
     }
 
     fn expect_denied(&self, command: &str, flags: &str, reason: &str) -> Result<()> {
-        match self.queue(command, flags) {
+        match self.run_queue_command(command, flags) {
             Ok(output) => bail!("{command} was allowed: {output}"),
             Err(error) if error.to_string().contains(reason) => Ok(()),
             Err(error) => Err(error),
@@ -72,9 +72,9 @@ impl Workstation<'_> {
     pub fn clean_up(&self) -> Result<()> {
         self.shell(&format!(
             "kubectl -n mail delete --ignore-not-found serviceaccount/support rolebinding/support rolebinding/support-acts
-             kubectl -n {OPERATOR} delete --ignore-not-found rolebinding/support clusterrolebinding/postroad-operator-auth-delegator"
+             kubectl -n {OPERATOR_NAMESPACE} delete --ignore-not-found rolebinding/support clusterrolebinding/postroad-operator-auth-delegator"
         ))?;
-        self.queue("drop --yes", "-n mail").map(drop)
+        self.run_queue_command("drop --yes", "-n mail").map(drop)
     }
 }
 
@@ -87,22 +87,23 @@ fn kubectl_plugin_enforces_rbac_and_redacts_bundle() {
             relay: &relay,
             home: tempfile::tempdir()?,
         };
-        station.section("Install")?;
+        station.run_section("Install")?;
         station.clean_up()?;
-        // The administrator of the test cluster has a client certificate.
-        let output = station.section("Commands")?;
+        // Run the manual's commands as the cluster administrator, who authenticates with a client
+        // certificate.
+        let output = station.run_section("Commands")?;
         ensure!(
             output.contains("LEADS") && output.contains("WRITER"),
             "{output}"
         );
-        station.section("Give access")?;
-        station.section("An operator for one namespace")?;
+        station.run_section("Give access")?;
+        station.run_section("An operator for one namespace")?;
 
         // The next hop's port is closed again, so the message stays in the queue.
         let port = TcpListener::bind((HOST, 0))?.local_addr()?.port();
-        traffic::declare(&relay, "plugin", port)?;
+        traffic::declare_domain(&relay, "plugin", port)?;
         let message = format!("From: {SENDER}\r\nSubject: waits\r\n\r\nHello.");
-        let reply = smtp::send(relay.edge()?, SENDER, RECIPIENT, &message)?;
+        let reply = smtp::send(relay.edge_address()?, SENDER, RECIPIENT, &message)?;
         ensure!(reply.starts_with("250"), "{reply}");
 
         let outcome = check_roles(&station).and_then(|()| check_bundle(&station, &reply));
@@ -116,7 +117,7 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
     station.write_kubeconfig()?;
     station.expect_denied("hold", AS_SUPPORT, &lacks("update"))?;
     relay.until("the viewer sees the message wait", SHORT_TIMEOUT, || {
-        let seen = station.queue("list --state Waiting", AS_SUPPORT)?;
+        let seen = station.run_queue_command("list --state Waiting", AS_SUPPORT)?;
         ensure!(seen.contains(SENDER), "{seen}");
         Ok(())
     })?;
@@ -141,8 +142,8 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
         "kubectl -n mail create rolebinding support-acts --clusterrole=postroad-operator-queue-admin --serviceaccount=mail:support",
     )?;
     relay.until("the hold has the user's name", SHORT_TIMEOUT, || {
-        station.queue("hold", AS_SUPPORT)?;
-        let seen = station.queue("list", AS_SUPPORT)?;
+        station.run_queue_command("hold", AS_SUPPORT)?;
+        let seen = station.run_queue_command("list", AS_SUPPORT)?;
         ensure!(seen.contains(&format!("held by {SUPPORT}")), "{seen}");
         Ok(())
     })?;
@@ -154,7 +155,9 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
     })?;
     eprintln!("a withdrawn role was refused after {:?}", start.elapsed());
 
-    station.shell(&format!("kubectl -n {OPERATOR} delete rolebinding support"))?;
+    station.shell(&format!(
+        "kubectl -n {OPERATOR_NAMESPACE} delete rolebinding support"
+    ))?;
     relay.until("a user without any role is refused", SHORT_TIMEOUT, || {
         station.expect_denied("list", AS_SUPPORT, "cannot list resource \"pods\"")
     })
@@ -181,7 +184,7 @@ fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
         &format!("postroad.dev/note={key}"),
     ])?;
 
-    station.section("A bundle for a bug report")?;
+    station.run_section("A bundle for a bug report")?;
     let all = station.shell("find postroad-bundle -type f -exec cat {} +")?;
     let id = reply.rsplit(' ').next().unwrap_or(reply);
     for wanted in [

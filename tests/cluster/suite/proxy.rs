@@ -35,7 +35,8 @@ spec:
     imagePullPolicy: Never
     env: [{name: POSTROAD_TEST_POD, value: NAME}]
 ";
-/// A domain for which only pods may send. The test host may not.
+/// A RelayDomain that accepts outbound mail only from the pod network, which excludes the test
+/// host.
 const DOMAIN: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -44,7 +45,7 @@ spec: {domain: proxied.test, outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Of
 ";
 const SENDER: &str = "a@proxied.test";
 const RECIPIENT: &str = "b@elsewhere.test";
-/// Where the proxy listens.
+/// Port on which the test proxy listens.
 const PORT: u16 = 2500;
 
 /// A pod's network namespace, found through the pod's process.
@@ -96,7 +97,7 @@ impl Pod {
 
     /// Starts a proxy in front of `server`. It sends a PROXY protocol header while `headers` is
     /// set.
-    fn proxy(&self, server: SocketAddr, headers: Arc<AtomicBool>) -> Result<SocketAddr> {
+    fn start_proxy(&self, server: SocketAddr, headers: Arc<AtomicBool>) -> Result<SocketAddr> {
         let address = SocketAddr::new(self.address, PORT);
         self.run_inside(move || {
             let listener = TcpListener::bind(address)?;
@@ -137,19 +138,20 @@ fn update_edge_pool(relay: &Relay<'_>, spec: &Value) -> Result<()> {
     relay.wait_for_replicas("edgepool", 2)
 }
 
-/// Checks that a reply to `RCPT` starts with `begin` and contains `words`.
-fn check_reply(from: &str, reply: &str, begin: &str, words: &str) -> Result<()> {
-    eprintln!("{from}: {reply}");
+/// Checks that a reply to `RCPT` starts with `prefix` and contains `expected_text`. `case` names
+/// the test case in the output.
+fn check_reply(case: &str, reply: &str, prefix: &str, expected_text: &str) -> Result<()> {
+    eprintln!("{case}: {reply}");
     ensure!(
-        reply.starts_with(begin) && reply.contains(words),
-        "{from}: {reply}, not {begin} with `{words}`"
+        reply.starts_with(prefix) && reply.contains(expected_text),
+        "{case}: {reply}, not {prefix} with `{expected_text}`"
     );
     Ok(())
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
+fn outside_client_cannot_relay_via_proxy_in_permitted_network() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         cluster.apply(DOMAIN)?;
@@ -161,15 +163,21 @@ fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
         let pod = Pod::start(cluster, "proxy")?;
         let other = Pod::start(cluster, "client")?;
         let headers = Arc::new(AtomicBool::new(false));
-        let edge = relay.edge()?;
-        let proxy = pod.proxy(edge, headers.clone())?;
-        // This machine is outside of the permitted network, and all pods are inside.
-        let stranger = || smtp::recipient(proxy, SENDER, RECIPIENT);
-        let inside = |server| other.run_inside(move || smtp::recipient(server, SENDER, RECIPIENT));
+        let edge = relay.edge_address()?;
+        let proxy = pod.start_proxy(edge, headers.clone())?;
+        // The test host is outside the permitted network, so it acts as the untrusted client. All
+        // pods are inside that network.
+        let rcpt_from_outside = || smtp::rcpt_reply(proxy, SENDER, RECIPIENT);
+        let inside = |server| other.run_inside(move || smtp::rcpt_reply(server, SENDER, RECIPIENT));
         let field = "EdgePool.spec.clientAddress";
 
         update_edge_pool(&relay, &json!({"clientAddress": null}))?;
-        check_reply("unstated, a stranger", &stranger()?, "550 5.7.1", field)?;
+        check_reply(
+            "unstated, a stranger",
+            &rcpt_from_outside()?,
+            "550 5.7.1",
+            field,
+        )?;
         check_reply("unstated, a pod", &inside(edge)?, "550 5.7.1", field)?;
         let reason = "{.status.conditions[?(@.type=='SourceAddressReliable')].reason}";
         let reply = relay.field("edgepool/postroad", reason)?;
@@ -178,10 +186,18 @@ fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
         let trusted = json!({"trustedNetworks": [format!("{}/32", pod.address)]});
         let spec = json!({"clientAddress": "ProxyProtocol", "proxyProtocol": trusted});
         update_edge_pool(&relay, &spec)?;
-        let silent = stranger().err().context("without a header")?.to_string();
+        let silent = rcpt_from_outside()
+            .err()
+            .context("without a header")?
+            .to_string();
         check_reply("a proxy without headers", &silent, "421 4.3.5", "PROXY")?;
         headers.store(true, Ordering::Relaxed);
-        check_reply("with headers, a stranger", &stranger()?, "550 5.7.1", "")?;
+        check_reply(
+            "with headers, a stranger",
+            &rcpt_from_outside()?,
+            "550 5.7.1",
+            "",
+        )?;
         check_reply("with headers, a pod", &inside(proxy)?, "250", "")?;
 
         update_edge_pool(
@@ -218,7 +234,11 @@ fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> 
     let restart = ["rollout", "restart", "deployment/postroad-operator"];
     let status = ["rollout", "status", "deployment/postroad-operator"];
     for command in [restart, status] {
-        let all = [["-n", crate::relay::OPERATOR].as_slice(), &command].concat();
+        let all = [
+            ["-n", crate::relay::OPERATOR_NAMESPACE].as_slice(),
+            &command,
+        ]
+        .concat();
         relay.cluster.kubectl(&all)?;
     }
     let service = |type_: &str| json!({"service": {"type": type_}});

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use harness::kubernetes::{ExternalMailServer, checkout};
+use harness::kubernetes::{ExternalMailServer, repo_root};
 
 use crate::dkim::{CLOCK_ANNOTATION, Domain};
 use crate::operator;
@@ -13,19 +13,19 @@ use crate::relay::{INSTALL_DURATION, Relay};
 const PAGE: &str = "docs/install.md";
 const SECTIONS: [&str; 3] = ["Operator and relay", "A domain", "A first message"];
 
-/// The commands of one step of the installation.
-pub fn block(number: usize) -> Result<String> {
+/// Returns the shell commands of step `number` (from 0) of the installation guide.
+pub fn install_step(number: usize) -> Result<String> {
     section(PAGE, SECTIONS[number])
 }
 
-/// The first shell block under a heading.
+/// Returns the first shell block under `heading` in the manual page `page`.
 pub fn section(page: &str, heading: &str) -> Result<String> {
     shell_block(page, &format!("\n## {heading}\n"), 0).with_context(|| format!("{page}, {heading}"))
 }
 
 /// Returns shell block `number` (from 0) of the section that follows the text `section`.
 pub fn shell_block(page: &str, section: &str, number: usize) -> Result<String> {
-    let text = fs::read_to_string(checkout().join(page))?;
+    let text = fs::read_to_string(repo_root().join(page))?;
     let (_, section) = text.split_once(section).context("the section is gone")?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let mut blocks = section.split("```sh\n").skip(1);
@@ -47,15 +47,15 @@ fn install_guide_relays_signed_mail_to_external_postfix() {
         let world = ExternalMailServer::start()?;
         let domain = Domain {
             relay: &relay,
-            world: &world,
-            object: "example-com",
+            external_server: &world,
+            resource_name: "example-com",
             name: "example.com",
         };
-        let mut server = domain.serve();
+        let mut server = domain.start_name_server();
         let start = Instant::now();
-        cluster.shell(&block(1)?).context(SECTIONS[1])?;
+        cluster.shell(&install_step(1)?).context(SECTIONS[1])?;
         let declared = start.elapsed();
-        let mail = block(2)?;
+        let mail = install_step(2)?;
         let first = SECTIONS[2];
         cluster.shell(&mail).context(first)?;
         let signers = domain.verify_last_message("alice", 1)?;
@@ -72,7 +72,7 @@ fn install_guide_relays_signed_mail_to_external_postfix() {
         let start = Instant::now();
         let clock = format!("{}={}", CLOCK_ANNOTATION.0, CLOCK_ANNOTATION.1);
         relay.kubectl(&["annotate", "relaydomain/example-com", &clock])?;
-        domain.publish(&mut server, &domain.records(2)?);
+        domain.publish(&mut server, &domain.wait_for_records(2)?);
         let active = domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
         cluster.shell(&mail).context(first)?;
         let signers = domain.verify_last_message("alice", 2)?;

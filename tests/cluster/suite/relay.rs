@@ -10,23 +10,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::{IMAGE, Kubernetes, checkout};
+use harness::kubernetes::{IMAGE, Kubernetes, repo_root};
 use serde_json::{Value, json};
 
 use crate::{operator, readme};
 
 /// Namespace of the relay.
-pub const MAIL: &str = "mail";
+pub const MAIL_NAMESPACE: &str = "mail";
 /// Namespace of the operator.
-pub const OPERATOR: &str = "postroad-system";
+pub const OPERATOR_NAMESPACE: &str = "postroad-system";
 /// Release name and namespace of both charts, as in the manual. The dependent chart comes first.
-const RELEASES: [(&str, &str); 2] = [("relay", MAIL), ("postroad", OPERATOR)];
+const RELEASES: [(&str, &str); 2] = [("relay", MAIL_NAMESPACE), ("postroad", OPERATOR_NAMESPACE)];
 /// Namespaces that tests make for tenants.
 const TENANTS: [&str; 5] = ["tenant", "many", "brief", "alone", "shop"];
 /// The pools that the charts create, with their node counts.
 const POOLS: [(&str, usize); 3] = [("edgepool", 2), ("queuepool", 3), ("deliverypool", 2)];
-/// The image's UID. The kubelet does not apply `fsGroup` to a hostPath volume.
-const USER: u32 = 65532;
+/// The UID that the image runs as. Volume directories are chowned to it, because the kubelet does
+/// not apply `fsGroup` to a hostPath volume.
+const IMAGE_UID: u32 = 65532;
 /// Number of volumes to provision: three for the initial queue, the rest for nodes that tests add.
 const VOLUMES: usize = 48;
 /// SMTP port of the edge Service: the `port` of the chart's listener.
@@ -55,11 +56,11 @@ impl<'a> Relay<'a> {
         let started = cluster.script("apiserver").arg("start").status()?;
         ensure!(started.success(), "the API server does not come back");
         let relay = Relay { cluster };
-        let mut whole = true;
+        let mut both_deployed = true;
         for (release, namespace) in RELEASES {
-            whole &= is_deployed(cluster, release, namespace)?;
+            both_deployed &= is_deployed(cluster, release, namespace)?;
         }
-        if !whole {
+        if !both_deployed {
             // The manual's commands expect neither release to exist, but an aborted installation
             // may have left one.
             relay.force_delete_queues()?;
@@ -73,9 +74,9 @@ impl<'a> Relay<'a> {
     /// Creates the prerequisites: volumes, and a namespace that enforces the `restricted` pod
     /// security level.
     pub fn prepare(&self) -> Result<()> {
-        self.volumes()?;
+        self.create_volumes()?;
         self.cluster.apply(&format!(
-            "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {MAIL}, labels: {{pod-security.kubernetes.io/enforce: restricted}}}}\n"
+            "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {MAIL_NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: restricted}}}}\n"
         ))
     }
 
@@ -84,7 +85,7 @@ impl<'a> Relay<'a> {
         self.prepare()?;
         let start = Instant::now();
         self.cluster
-            .shell(&readme::block(0)?)
+            .shell(&readme::install_step(0)?)
             .context("the first commands of docs/install.md")?;
         let took = start.elapsed();
         eprintln!("both charts are installed and the relay is ready after {took:?}");
@@ -92,11 +93,17 @@ impl<'a> Relay<'a> {
         Ok(())
     }
 
-    /// Forces the deletion of a queue that is waiting to drain. Its next hop ended with an earlier
-    /// test.
+    /// Forces the deletion of queue pools that are waiting to drain. They would never finish,
+    /// because their next hop stopped with an earlier test.
     fn force_delete_queues(&self) -> Result<()> {
-        let may_go = "postroad.dev/force-forget=true";
-        let annotate = ["annotate", "--overwrite", "queuepools", "--all", may_go];
+        let force_annotation = "postroad.dev/force-forget=true";
+        let annotate = [
+            "annotate",
+            "--overwrite",
+            "queuepools",
+            "--all",
+            force_annotation,
+        ];
         if self.kubectl(&annotate).is_err() {
             // No queue pool exists, or the CRD is not installed yet.
             return Ok(());
@@ -135,12 +142,12 @@ impl<'a> Relay<'a> {
     }
 
     /// Creates hostPath volumes, because the cluster has no dynamic provisioner.
-    fn volumes(&self) -> Result<()> {
+    fn create_volumes(&self) -> Result<()> {
         let mut all = String::new();
         for number in 0..VOLUMES {
             let path = self.cluster.dir.join("volumes").join(number.to_string());
             fs::create_dir_all(&path)?;
-            chown(&path, Some(USER), Some(USER))?;
+            chown(&path, Some(IMAGE_UID), Some(IMAGE_UID))?;
             let path = path.display();
             all.push_str(&format!(
                 "---\napiVersion: v1\nkind: PersistentVolume\nmetadata: {{name: volume-{number}}}\nspec:\n  capacity: {{storage: 20Gi}}\n  \
@@ -164,7 +171,7 @@ impl<'a> Relay<'a> {
         operator::reset_env(self)?;
         // Replace rather than merge, so that fields the chart omits, including the node count,
         // return to their defaults.
-        let manifest = ["get", "manifest", "relay", "--namespace", MAIL];
+        let manifest = ["get", "manifest", "relay", "--namespace", MAIL_NAMESPACE];
         let manifest = run(&mut self.cluster.tool("helm4", &manifest))?;
         // Retry on conflict: the operator may write a status between kubectl's read and write.
         self.until("everything is as the chart made it", SHORT_TIMEOUT, || {
@@ -248,7 +255,8 @@ impl<'a> Relay<'a> {
             let seen = self.field(&format!("{pool}/postroad"), &fields)?;
             let words: Vec<&str> = seen.split('|').collect();
             let generation = words[0];
-            // In the first release only queue pools have this condition.
+            // Accept a missing Progressing condition: in the first release only queue pools have
+            // it.
             let idle = ["False", ""].contains(words.last().unwrap_or(&""));
             ensure!(
                 words[1..4] == [generation, generation, "True"]
@@ -262,7 +270,7 @@ impl<'a> Relay<'a> {
         })
     }
 
-    /// Names of a pool's pods.
+    /// Returns the names of a pool's pods.
     pub fn pods(&self, pool: &str) -> Result<Vec<String>> {
         let component = pool.trim_end_matches("pool");
         let selector = format!("app.kubernetes.io/component={component}");
@@ -292,20 +300,20 @@ impl<'a> Relay<'a> {
         self.cluster.until(what, limit, check)
     }
 
-    /// `kubectl` in the relay's namespace.
+    /// Runs `kubectl` in the relay's namespace and returns its output.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
-        let mut all = vec!["--namespace", MAIL];
+        let mut all = vec!["--namespace", MAIL_NAMESPACE];
         all.extend(arguments);
         self.cluster.kubectl(&all)
     }
 
-    /// One field of an object of the relay.
+    /// Returns the field at JSONPath `path` of an object in the relay's namespace.
     pub fn field(&self, object: &str, path: &str) -> Result<String> {
-        self.cluster.field(MAIL, object, path)
+        self.cluster.field(MAIL_NAMESPACE, object, path)
     }
 
     /// Returns the SMTP address of the edge Service.
-    pub fn edge(&self) -> Result<SocketAddr> {
+    pub fn edge_address(&self) -> Result<SocketAddr> {
         let address = self.field("service/postroad-edge", "{.spec.clusterIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
         Ok(SocketAddr::new(address, SERVICE_PORT))
@@ -313,14 +321,15 @@ impl<'a> Relay<'a> {
 
     /// Returns the SMTP address of one edge pod, bypassing the Service. Pods listen on an
     /// unprivileged port.
-    pub fn edge_at(&self, pod: &str) -> Result<SocketAddr> {
+    pub fn edge_pod_address(&self, pod: &str) -> Result<SocketAddr> {
         let address = self.field(&format!("pod/{pod}"), "{.status.podIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
         Ok(SocketAddr::new(address, POD_PORT))
     }
 }
 
-/// Returns whether a release is fully deployed. An aborted installation also has a status.
+/// Returns whether a Helm release is fully deployed. A release whose installation was aborted does
+/// not count.
 fn is_deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<bool> {
     let list = ["list", "--namespace", namespace, "--deployed", "--short"];
     let found = run(&mut cluster.tool("helm4", &list))?;
@@ -329,5 +338,5 @@ fn is_deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<b
 
 /// Returns the path of a chart.
 pub fn chart(name: &str) -> PathBuf {
-    checkout().join("charts").join(name)
+    repo_root().join("charts").join(name)
 }

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::{IMAGE, checkout};
+use harness::kubernetes::{IMAGE, repo_root};
 use harness::process::{Verdict, VerdictFn};
 use parking_lot::Mutex;
 
 use crate::readme::shell_block;
-use crate::relay::{MAIL, OPERATOR, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
 use crate::traffic::{self, Traffic};
 use crate::upgrade::check_rollout_order;
 
@@ -26,7 +26,7 @@ const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Number of messages that are deferred once, so that they stay queued during the upgrade.
 const DEFERRED: u64 = 3;
 
-/// The section's command blocks, in their order.
+/// The shell blocks of the Kubernetes section of `docs/upgrade.md`, in page order.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Operator,
@@ -36,7 +36,8 @@ enum Step {
     Finish,
 }
 
-/// Runs lines in a shell that has the kubectl plugin and the page's variable.
+/// Runs shell commands with the kubectl plugin in `PATH` and `$previous` set to the first release's
+/// image, as the upgrade page expects.
 fn shell(relay: &Relay<'_>, lines: &str) -> Result<String> {
     let test = std::env::current_exe()?;
     let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
@@ -52,21 +53,21 @@ fn run_step(relay: &Relay<'_>, step: Step) -> Result<String> {
     shell(relay, &shell_block(PAGE, SECTION, step as usize)?)
 }
 
-/// Repeats a step until it prints these words.
-fn run_step_until(relay: &Relay<'_>, step: Step, words: &str) -> Result<()> {
+/// Repeats an upgrade step until its output contains `expected`.
+fn run_step_until(relay: &Relay<'_>, step: Step, expected: &str) -> Result<()> {
     relay.until(
-        &format!("the queue says {words:?}"),
+        &format!("the queue says {expected:?}"),
         3 * SHORT_TIMEOUT,
         || {
             let output = run_step(relay, step)?;
-            ensure!(output.contains(words), "{output}");
+            ensure!(output.contains(expected), "{output}");
             Ok(())
         },
     )
 }
 
 fn install_first_release(relay: &Relay<'_>) -> Result<()> {
-    let script = checkout().join("tests/first-release-image");
+    let script = repo_root().join("tests/first-release-image");
     let release = PathBuf::from(run(&mut Command::new(script))?.trim());
     let kinds = relay.kubectl(&["get", "customresourcedefinitions", "-o", "name"])?;
     ensure!(
@@ -84,7 +85,7 @@ fn install_first_release(relay: &Relay<'_>) -> Result<()> {
     relay.wait_until_ready()
 }
 
-fn defer_the_first_once() -> VerdictFn {
+fn defer_first_messages_once() -> VerdictFn {
     let seen = Mutex::new(BTreeSet::new());
     Box::new(move |id| {
         if id < DEFERRED && seen.lock().insert(id) {
@@ -98,10 +99,10 @@ fn defer_the_first_once() -> VerdictFn {
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
 fn first_release_upgrades_and_rolls_back_under_load() {
-    crate::with_diagnostics(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL_NAMESPACE, |cluster| {
         let relay = Relay { cluster };
         install_first_release(&relay)?;
-        let traffic = Traffic::start_with_judge(&relay, "release", defer_the_first_once())?;
+        let traffic = Traffic::start_with_verdicts(&relay, "release", defer_first_messages_once())?;
         let members = relay.pods("queuepool")?;
         let change = |step: Step, image: &str, domain: &str| -> Result<()> {
             let start = Instant::now();
@@ -111,8 +112,9 @@ fn first_release_upgrades_and_rolls_back_under_load() {
                 2 * SHORT_TIMEOUT,
                 || new_operator_leads(&relay),
             )?;
-            // The operator can configure these nodes. No mail goes to this domain.
-            traffic::declare(&relay, domain, 9)?;
+            // Declare a new domain to check that the operator can still configure the running
+            // nodes. No mail is sent to it.
+            traffic::declare_domain(&relay, domain, 9)?;
             relay.wait(
                 &format!("relaydomain/{domain}"),
                 "condition=Programmed",
@@ -132,7 +134,8 @@ fn first_release_upgrades_and_rolls_back_under_load() {
         };
 
         change(Step::Operator, FIRST_RELEASE_IMAGE, "operator")?;
-        // Nodes of the first release acknowledge a CA rotation only through expiry times.
+        // Rotate the CA while the nodes still run the first release, which acknowledges a rotation
+        // only through certificate expiry times.
         crate::authority::rotate(&relay)?;
         change(Step::Nodes, IMAGE, "upgraded")?;
         check_rollout_order(&relay)?;
@@ -143,12 +146,12 @@ fn first_release_upgrades_and_rolls_back_under_load() {
         ensure!(state.contains("held back"), "{state}");
         run_step_until(&relay, Step::Finish, "the newest stored format is in force")?;
         traffic.wait_for_acks(200)?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
 fn new_operator_leads(relay: &Relay<'_>) -> Result<()> {
-    let field = |object: &str, path: &str| relay.cluster.field(OPERATOR, object, path);
+    let field = |object: &str, path: &str| relay.cluster.field(OPERATOR_NAMESPACE, object, path);
     let holder = field("lease/postroad-leader", "{.spec.holderIdentity}")?;
     let (pod, _) = holder.split_once('_').context("nobody holds it")?;
     let image = field(&format!("pod/{pod}"), "{.spec.containers[0].image}")?;
@@ -156,11 +159,12 @@ fn new_operator_leads(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Provides baseline figures for the `domains::` tests.
+/// Runs the many-domains measurement against the first release, as a baseline for the `domains::`
+/// tests.
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
 fn the_first_release_takes_many_domains() {
-    crate::with_diagnostics(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL_NAMESPACE, |cluster| {
         let relay = Relay { cluster };
         install_first_release(&relay)?;
         crate::domains::create_and_delete_domains(&relay)

@@ -17,7 +17,7 @@ const MAX_ELECTION_GAP: Duration = Duration::from_secs(20);
 /// Zone of the single Kubernetes node (see `tests/cluster/up`).
 const ZONE: &str = "a";
 /// The operator's writes when it adds a queue node; `SCALE_IN_WRITES` lists those for removal (see
-/// `operator/src/queue_pool/act.rs`).
+/// `operator/src/queue_pool/execute.rs`).
 const SCALE_OUT_WRITES: [&str; 5] = [
     "claim-created",
     "certificate-made",
@@ -46,7 +46,7 @@ fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refuse
             );
             traffic.wait_for_acks(100)?;
         }
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
@@ -73,7 +73,7 @@ fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
             ensure!(zones.split(' ').eq(vec![ZONE; nodes]), "{zones}");
             traffic.wait_for_acks(100)?;
         }
-        traffic.end(MAX_ELECTION_GAP)?;
+        traffic.stop_and_verify(MAX_ELECTION_GAP)?;
         // The newest nodes are removed first, and their claims record the retired node IDs.
         ensure!(relay.pods("queuepool")? == before, "other nodes stayed");
         let retired = "{.items[*].metadata.annotations.postroad\\.dev/retired-node-id}";
@@ -117,7 +117,7 @@ fn queue_pool_scales_despite_operator_crash_after_each_write() {
         }
         eprintln!("the operator died after each of: {:?}", all.borrow());
         operator::reset_env(&relay)?;
-        traffic.end(MAX_ELECTION_GAP)
+        traffic.stop_and_verify(MAX_ELECTION_GAP)
     });
 }
 
@@ -141,7 +141,7 @@ fn check_replicas_balanced(relay: &Relay<'_>, nodes: usize) -> Result<()> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn the_api_server_refuses_fewer_queue_nodes_than_copies_and_says_why() {
+fn api_server_rejects_replicas_below_replication_factor() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let refusal = relay

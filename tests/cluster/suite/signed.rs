@@ -18,7 +18,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
         let relay = domain.relay;
         domain.delete_old_keys()?;
         domain.declare(&json!({"mode": "Managed"}))?;
-        let records = domain.records(2)?;
+        let records = domain.wait_for_records(2)?;
         ensure!(
             domain.send_and_verify("anna")?.is_empty(),
             "signed before the record was seen"
@@ -37,7 +37,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
         );
 
         relay.kubectl(&["annotate", "relaydomain/signed", "postroad.dev/rotate=once"])?;
-        let records = domain.records(4)?;
+        let records = domain.wait_for_records(4)?;
         ensure!(
             domain.send_and_verify("carl")? == first,
             "new keys sign before their records were seen"
@@ -81,7 +81,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
             domain.send_and_verify("fred")?.is_empty(),
             "the revoked key still signs"
         );
-        waits_for_a_key(domain, server, last)?;
+        check_mail_waits_for_key(domain, server, last)?;
         relay
             .kubectl(&["delete", "relaydomain", "signed"])
             .map(drop)
@@ -101,7 +101,7 @@ fn revoke(relay: &Relay<'_>, selector: &str) -> Result<()> {
 
 /// Checks that with `onMissingKey: Defer`, mail waits until the record of the revoked key's
 /// successor is published.
-fn waits_for_a_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Result<()> {
+fn check_mail_waits_for_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Result<()> {
     let relay = domain.relay;
     let patch = json!({"spec": {"outbound": {"dkim": {"onMissingKey": "Defer"}}}}).to_string();
     relay.kubectl(&["patch", "relaydomain/signed", "--type=merge", "-p", &patch])?;
@@ -133,9 +133,9 @@ fn waits_for_a_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Res
             Ok(())
         },
     )?;
-    // Five records: the first two still verify mail in transit, the failed key may recover, and two
-    // succeed the failed and the revoked key.
-    let records = domain.records(5)?;
+    // Expect five DKIM records: the two original keys (they still verify mail in transit), the
+    // failed key (it may recover), and the successors of the failed and the revoked key.
+    let records = domain.wait_for_records(5)?;
     domain.publish(server, &records);
     domain.wait_for_selectors("another key signs", |active| {
         !active.is_empty() && !active.contains(revoked)

@@ -1,4 +1,4 @@
-//! An EventSink in a tenant's namespace.
+//! Tests that an EventSink (webhook) in a tenant's namespace receives only that tenant's events.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,8 +9,8 @@ use harness::kubernetes::HOST;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
-use crate::traffic::{declare, wait_until_accepted};
+use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::traffic::{declare_domain, wait_until_accepted};
 use crate::{administrator, smtp};
 
 const TENANT: &str = "hooked";
@@ -35,15 +35,16 @@ fn receive(stream: TcpStream, bodies: &Mutex<String>) -> Result<()> {
         .write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")?)
 }
 
-/// Starts a receiver on this machine. Returns its URL and what it has received.
-fn receiver() -> Result<(String, Arc<Mutex<String>>)> {
+/// Starts a webhook receiver on the test host. Returns its URL and the concatenated request bodies
+/// received so far.
+fn start_webhook_receiver() -> Result<(String, Arc<Mutex<String>>)> {
     let listener = TcpListener::bind((HOST, 0))?;
     let url = format!("http://{}/", listener.local_addr()?);
     let bodies = Arc::new(Mutex::new(String::new()));
     let shared = bodies.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            // The relay repeats a request that failed.
+            // Ignore errors, because the relay retries a failed webhook request.
             let _ = receive(stream, &shared);
         }
     });
@@ -52,7 +53,7 @@ fn receiver() -> Result<(String, Arc<Mutex<String>>)> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
+fn webhook_receives_only_events_of_its_namespace() {
     crate::in_namespace(TENANT, |cluster| {
         let relay = Relay::ready(cluster)?;
         cluster.apply(&format!(
@@ -61,7 +62,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
         let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "sinkNetworks": [format!("{HOST}/32")]});
         relay.patch_spec("relaycluster", &json!({"access": access}))?;
         let apply = |kind: &str, name: &str, mut spec: Value| {
-            spec["clusterRef"] = json!({"name": "postroad", "namespace": MAIL});
+            spec["clusterRef"] = json!({"name": "postroad", "namespace": MAIL_NAMESPACE});
             let metadata = json!({"name": name, "namespace": TENANT});
             let object = json!({"apiVersion": "postroad.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec});
             cluster.apply(&object.to_string())
@@ -74,7 +75,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
                 Ok(())
             })
         };
-        let (url, bodies) = receiver()?;
+        let (url, bodies) = start_webhook_receiver()?;
         apply(
             "EventSink",
             "all",
@@ -99,11 +100,11 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             "own",
             json!({"domain": "hooked.test", "inbound": inbound}),
         )?;
-        declare(&relay, "foreign", port)?;
+        declare_domain(&relay, "foreign", port)?;
         wait_until_accepted(&relay, "bob@hooked.test")?;
-        // One message for both tenants: the foreign event comes first in the same shard, so it
-        // cannot merely be late.
-        let mut session = smtp::Session::open(relay.edge()?)?;
+        // Send one message to both tenants. The other tenant's event comes first in the same shard,
+        // so if it is absent below, it was filtered and is not merely late.
+        let mut session = smtp::Session::open(relay.edge_address()?)?;
         for line in [
             "MAIL FROM:<>",
             "RCPT TO:<ann@foreign.test>",

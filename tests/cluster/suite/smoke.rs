@@ -10,7 +10,8 @@ use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, IMAGE};
 
 use crate::in_namespace;
 
-/// A `restricted` namespace, and the config for `up`: one domain with an external mail server.
+/// Manifest of a namespace with the `restricted` pod security level, and a ConfigMap for `postroad
+/// up` with one domain that routes to an external mail server.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Namespace

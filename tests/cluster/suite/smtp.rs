@@ -59,7 +59,7 @@ pub fn send(server: SocketAddr, sender: &str, recipient: &str, message: &str) ->
 }
 
 /// Returns the server's reply to `RCPT TO`.
-pub fn recipient(server: SocketAddr, sender: &str, recipient: &str) -> Result<String> {
+pub fn rcpt_reply(server: SocketAddr, sender: &str, recipient: &str) -> Result<String> {
     let mut session = Session::open(server)?;
     session.command(&format!("MAIL FROM:<{sender}>"))?;
     let answer = session.command(&format!("RCPT TO:<{recipient}>"))?;

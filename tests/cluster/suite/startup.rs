@@ -1,5 +1,5 @@
-//! Conditions for pods that cannot start, and for a volume claim that is deleted under a queue
-//! node.
+//! Tests the status conditions for pods that cannot start, and for a volume claim that is deleted
+//! while a queue node uses it.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 const NAMESPACE: &str = "startup";
-/// The longest interruption while leaders move.
+/// Longest allowed gap between 250 replies while Raft leadership moves.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
-fn condition(type_: &str) -> String {
+fn condition_path(type_: &str) -> String {
     format!("{{.status.conditions[?(@.type=='{type_}')]}}")
 }
 
@@ -23,7 +23,7 @@ fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
+fn conditions_report_unbound_claim_and_unschedulable_pod() {
     crate::in_namespace(NAMESPACE, |cluster| {
         // Ensures that the operator is installed.
         Relay::ready(cluster)?;
@@ -34,12 +34,15 @@ fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
              --set edge.spec.template.nodeSelector.disk=absent"
         ))?;
         cluster.until("the edge pool names its cause", SHORT_TIMEOUT, || {
-            let ready = cluster.field(NAMESPACE, "edgepool/postroad", &condition("Ready"))?;
+            let ready = cluster.field(NAMESPACE, "edgepool/postroad", &condition_path("Ready"))?;
             contains_all(&ready, &["fits on no Kubernetes node", "nodeSelector"])
         })?;
         cluster.until("the cluster is stalled", STARTUP_TIMEOUT, || {
-            let stalled =
-                cluster.field(NAMESPACE, "relaycluster/postroad", &condition("Stalled"))?;
+            let stalled = cluster.field(
+                NAMESPACE,
+                "relaycluster/postroad",
+                &condition_path("Stalled"),
+            )?;
             contains_all(
                 &stalled,
                 &[r#""True""#, "VolumeNotBound", "StorageClass absent"],
@@ -73,7 +76,7 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
 
         relay.kubectl(&["delete", &claim, "--wait=false"])?;
         relay.until("the cluster is degraded", SHORT_TIMEOUT, || {
-            let degraded = relay.field("relaycluster/postroad", &condition("Degraded"))?;
+            let degraded = relay.field("relaycluster/postroad", &condition_path("Degraded"))?;
             contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])
         })?;
         relay.until("the node is replaced", STARTUP_TIMEOUT, || {
@@ -81,6 +84,6 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
             Ok(())
         })?;
         relay.wait_for_replicas("queuepool", 3)?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }

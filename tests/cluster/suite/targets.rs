@@ -17,8 +17,8 @@ const TARGETS: [&str; 4] = [
     "{host: mx.mail.svc.cluster.local.}",
 ];
 
-/// A Service whose mail server is on this machine.
-fn service(port: u16) -> String {
+/// Returns the manifest of a Service whose endpoint is `port` on the test host.
+fn service_manifest(port: u16) -> String {
     format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: mx, namespace: mail}}\nspec: {{ports: [{{name: smtp, port: 25}}]}}\n---\n\
          apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
@@ -27,8 +27,8 @@ fn service(port: u16) -> String {
     )
 }
 
-fn delivers(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
-    relay.cluster.apply(&service(sink.port))?;
+fn check_delivery_to_each_target(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
+    relay.cluster.apply(&service_manifest(sink.port))?;
     for (number, target) in TARGETS.iter().enumerate() {
         relay.cluster.apply(&format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: service-{number}, namespace: mail}}\nspec:\n  \
@@ -39,7 +39,12 @@ fn delivers(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
         let recipient = format!("anybody@service-{number}.test");
         wait_until_accepted(relay, &recipient)?;
         let message = format!("X-Id: {number}\r\nSubject: to a Service\r\n\r\nOne line.");
-        let answer = smtp::send(relay.edge()?, "sender@origin.test", &recipient, &message)?;
+        let answer = smtp::send(
+            relay.edge_address()?,
+            "sender@origin.test",
+            &recipient,
+            &message,
+        )?;
         ensure!(answer.starts_with("250"), "{target}: {answer}");
     }
     // The first attempt may precede the Service's DNS record; it is retried a minute later.
@@ -60,8 +65,8 @@ fn a_service_is_a_target_by_reference_and_by_each_of_its_names() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let runtime = Runtime::new()?;
-        let sink = runtime.block_on(Sink::at(HOST))?;
-        delivers(&relay, &sink)?;
+        let sink = runtime.block_on(Sink::start_at(HOST))?;
+        check_delivery_to_each_target(&relay, &sink)?;
         // The next test's setup deletes the domains.
         relay
             .kubectl(&["delete", "service/mx", "endpointslice/mx"])

@@ -11,7 +11,7 @@ use crate::administrator;
 use crate::dkim::{Domain, ZONE};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::smtp;
-use crate::traffic::{declare, wait_until_accepted};
+use crate::traffic::{declare_domain, wait_until_accepted};
 
 /// Timeout for an ownership recheck. The operator rechecks after 30 s and caches a negative DNS
 /// answer for a minute.
@@ -19,7 +19,13 @@ const RECHECK_TIMEOUT: Duration = Duration::from_secs(150);
 /// An inbound spec whose target does not listen, so mail would stay queued.
 const UNREACHABLE_INBOUND: &str = "{targets: [{host: 172.30.255.1, port: 9}]}";
 
-fn claim(relay: &Relay<'_>, namespace: &str, name: &str, domain: &str, more: &str) -> Result<()> {
+fn apply_domain(
+    relay: &Relay<'_>,
+    namespace: &str,
+    name: &str,
+    domain: &str,
+    more: &str,
+) -> Result<()> {
     relay.cluster.apply(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec:\n  \
          clusterRef: {{name: postroad, namespace: mail}}\n  domain: {domain}\n{more}"
@@ -55,28 +61,29 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
     crate::in_namespace("tenant", |cluster| {
         let relay = Relay::ready(cluster)?;
         cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: tenant}\n")?;
-        declare(&relay, "taken", 9)?;
+        declare_domain(&relay, "taken", 9)?;
 
         let inbound = format!("  inbound: {UNREACHABLE_INBOUND}\n");
-        claim(&relay, "tenant", "stranger", "stranger.test", &inbound)?;
+        apply_domain(&relay, "tenant", "stranger", "stranger.test", &inbound)?;
         expect_rejected(&relay, "tenant", "stranger", "NamespaceNotAllowed")?;
 
         let open = json!({
             "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
         });
         relay.patch_spec("relaycluster", &json!({"access": open}))?;
-        // The rejected domain is now accepted without being modified.
+        // Now that all namespaces are allowed, the rejected domain must be accepted without being
+        // modified.
         wait_until_accepted(&relay, "anybody@stranger.test")?;
-        claim(&relay, "tenant", "thief", "taken.test", &inbound)?;
+        apply_domain(&relay, "tenant", "thief", "taken.test", &inbound)?;
         expect_rejected(&relay, "tenant", "thief", "DomainConflict")?;
         let wide = "  outbound: {networks: [172.30.0.0/16]}\n";
-        claim(&relay, "tenant", "wide", "wide.test", wide)?;
+        apply_domain(&relay, "tenant", "wide", "wide.test", wide)?;
         expect_rejected(&relay, "tenant", "wide", "NetworkNotAllowed")?;
 
         // The test host is in the requested network, but no edge may let it send from the domain.
         for pod in relay.pods("edgepool")? {
-            let edge = relay.edge_at(&pod)?;
-            let answer = smtp::recipient(edge, "boss@wide.test", "victim@elsewhere.test")?;
+            let edge = relay.edge_pod_address(&pod)?;
+            let answer = smtp::rcpt_reply(edge, "boss@wide.test", "victim@elsewhere.test")?;
             ensure!(answer.starts_with("550"), "{pod}: {answer}");
         }
         let documents = administrator::run_command(&relay, &["get", "RelayDomain"])?;
@@ -100,8 +107,8 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         expect_rejected(&relay, "tenant", "thief", "NamespaceNotAllowed")?;
         relay.until("no edge takes mail to it any more", SHORT_TIMEOUT, || {
             for pod in relay.pods("edgepool")? {
-                let edge = relay.edge_at(&pod)?;
-                let answer = smtp::recipient(edge, "a@origin.test", "anybody@taken.test")?;
+                let edge = relay.edge_pod_address(&pod)?;
+                let answer = smtp::rcpt_reply(edge, "a@origin.test", "anybody@taken.test")?;
                 ensure!(answer.starts_with("550"), "{pod}: {answer}");
             }
             Ok(())
@@ -120,14 +127,14 @@ fn tenant_domain_is_accepted_after_dns_verification() {
         let world = ExternalMailServer::start()?;
         let domain = Domain {
             relay: &relay,
-            world: &world,
-            object: "owned",
+            external_server: &world,
+            resource_name: "owned",
             name: ZONE,
         };
-        let mut server = domain.serve();
+        let mut server = domain.start_name_server();
         let admitted = json!({"allowedNamespaces": {"from": "All"}});
         relay.patch_spec("relaycluster", &json!({"access": admitted}))?;
-        claim(
+        apply_domain(
             &relay,
             "owner",
             "owned",

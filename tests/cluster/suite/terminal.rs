@@ -1,16 +1,16 @@
-//! A shell for pages whose commands write files or need further tools. It works in a temporary
-//! directory that has the charts.
+//! A shell for running manual pages whose commands write files or need extra tools. It runs in a
+//! temporary directory that links to the charts.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use harness::child::run;
-use harness::kubernetes::{Kubernetes, checkout};
+use harness::kubernetes::{Kubernetes, repo_root};
 
-/// `cargo run -p release` reuses the build of the tests. skopeo and cosign neither read nor write
-/// the user's settings.
-const FUNCTIONS: &str = r#"
+/// Shell functions that wrap the manual's tools: `cargo run -p release` reuses the test build, and
+/// skopeo and cosign neither read nor write the user's settings.
+const SHELL_FUNCTIONS: &str = r#"
 set -o pipefail
 cargo() {
     [ "${*:1:4}" = "run -p release --" ]
@@ -26,16 +26,16 @@ cosign() { HOME=$PWD COSIGN_PASSWORD=test command cosign "$@"; }
 pub struct Terminal<'a> {
     cluster: &'a Kubernetes,
     directory: tempfile::TempDir,
-    /// The directory of `tests/release/tools`; `$tools` in the shell.
+    /// The directory into which `tests/release/tools` installed the tools; `$tools` in the shell.
     pub tools: PathBuf,
 }
 
 impl<'a> Terminal<'a> {
-    /// A terminal with these tools of `tests/release/tools`.
+    /// Creates a terminal and installs `tools` with the script `tests/release/tools`.
     pub fn open(cluster: &'a Kubernetes, tools: &[&str]) -> Result<Terminal<'a>> {
-        let tools = run(Command::new(checkout().join("tests/release/tools")).args(tools))?;
+        let tools = run(Command::new(repo_root().join("tests/release/tools")).args(tools))?;
         let directory = tempfile::tempdir()?;
-        std::os::unix::fs::symlink(checkout().join("charts"), directory.path().join("charts"))?;
+        std::os::unix::fs::symlink(repo_root().join("charts"), directory.path().join("charts"))?;
         Ok(Terminal {
             cluster,
             directory,
@@ -54,7 +54,7 @@ impl<'a> Terminal<'a> {
         let test = std::env::current_exe()?;
         let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
         self.cluster.shell(&format!(
-            "checkout=$PWD tools='{tools}'\nPATH=$tools:$PATH:{programs:?}\ncd '{directory}'{FUNCTIONS}{lines}"
+            "checkout=$PWD tools='{tools}'\nPATH=$tools:$PATH:{programs:?}\ncd '{directory}'{SHELL_FUNCTIONS}{lines}"
         ))
     }
 }

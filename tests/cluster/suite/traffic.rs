@@ -35,20 +35,20 @@ impl<'a> Traffic<'a> {
     /// Creates the domain `<name>.test`, routed to the test host, and starts sending once every
     /// edge accepts it.
     pub fn start(relay: &'a Relay<'a>, name: &str) -> Result<Traffic<'a>> {
-        Traffic::start_with_judge(relay, name, Box::new(|_| Verdict::Accept))
+        Traffic::start_with_verdicts(relay, name, Box::new(|_| Verdict::Accept))
     }
 
     /// Like `start`, but `judge` decides the next hop's reply to each message.
-    pub fn start_with_judge(
+    pub fn start_with_verdicts(
         relay: &'a Relay<'a>,
         name: &str,
         judge: VerdictFn,
     ) -> Result<Traffic<'a>> {
-        Traffic::begin(relay, name, relay.edge()?, HOST, judge)
+        Traffic::begin(relay, name, relay.edge_address()?, HOST, judge)
     }
 
     /// Like [`Traffic::start`], with explicit edge and next hop addresses.
-    pub fn between(
+    pub fn start_with_addresses(
         relay: &'a Relay<'a>,
         name: &str,
         edge: SocketAddr,
@@ -65,15 +65,16 @@ impl<'a> Traffic<'a> {
         judge: VerdictFn,
     ) -> Result<Traffic<'a>> {
         let runtime = Runtime::new()?;
-        let sink = runtime.block_on(Sink::judging_at(next_hop, judge))?;
+        let sink = runtime.block_on(Sink::start_with_verdicts_at(next_hop, judge))?;
         let domain = format!("{name}.test");
-        // By name, so that the delivery nodes must look up an AAAA record.
+        // Refer to the IPv6 next hop by name, so that the delivery nodes must look up an AAAA
+        // record.
         let host = if next_hop == HOST_V6 {
             "host6.test".to_owned()
         } else {
             next_hop.to_string()
         };
-        declare_at(relay, name, &host, sink.port)?;
+        declare_domain_at(relay, name, &host, sink.port)?;
         let mut load = Load::new(u64::MAX, &[&domain]);
         load.connections = SESSIONS;
         load.pause = PAUSE;
@@ -94,12 +95,12 @@ impl<'a> Traffic<'a> {
 
     /// Returns the number of messages that got 250.
     pub fn acked(&self) -> u64 {
-        self.client.ledger.acked()
+        self.client.attempt_log.acked()
     }
 
     /// Checks that every attempt so far got 250: none was deferred, and no connection broke.
     pub fn check_no_failures(&self) -> Result<()> {
-        for attempt in self.client.ledger.attempts().values().flatten() {
+        for attempt in self.client.attempt_log.attempts().values().flatten() {
             ensure!(attempt.outcome == Outcome::Acked, "{attempt:?}");
         }
         Ok(())
@@ -118,7 +119,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Stops the traffic and checks it with [`Traffic::verify_delivery`].
-    pub fn end(mut self, max_gap: Duration) -> Result<()> {
+    pub fn stop_and_verify(mut self, max_gap: Duration) -> Result<()> {
         self.wait_for_acks(20)?;
         self.stop();
         self.verify_delivery(max_gap)
@@ -130,7 +131,7 @@ impl<'a> Traffic<'a> {
         let acked = self.acked();
         let end = Instant::now() + DELIVERY_TIMEOUT;
         let tally = loop {
-            let tally = judge(&self.client, &[&self.sink], &[]);
+            let tally = check_delivery(&self.client, &[&self.sink], &[]);
             if tally.lost.is_empty() {
                 break tally;
             }
@@ -142,14 +143,14 @@ impl<'a> Traffic<'a> {
             }
             std::thread::sleep(Duration::from_millis(200));
         };
-        if let Some(fault) = tally.fault() {
+        if let Some(fault) = tally.violation() {
             bail!("{fault}");
         }
-        let attempts = self.client.ledger.attempts();
+        let attempts = self.client.attempt_log.attempts();
         let ends = attempts.values().flatten().map(|attempt| attempt.ended);
         let (first, last) = (ends.clone().min(), ends.max());
         let (first, last) = first.zip(last).context("nothing was sent")?;
-        let longest = self.client.ledger.longest_ack_gap(first, last);
+        let longest = self.client.attempt_log.longest_ack_gap(first, last);
         eprintln!(
             "{}: {tally}; in {:?}, the longest without a 250: {longest:?}",
             self.name,
@@ -166,11 +167,11 @@ impl<'a> Traffic<'a> {
 
 /// Creates the domain `<name>.test`, routed to a port of the test host, and waits until every edge
 /// accepts it.
-pub fn declare(relay: &Relay<'_>, name: &str, port: u16) -> Result<()> {
-    declare_at(relay, name, &HOST.to_string(), port)
+pub fn declare_domain(relay: &Relay<'_>, name: &str, port: u16) -> Result<()> {
+    declare_domain_at(relay, name, &HOST.to_string(), port)
 }
 
-fn declare_at(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()> {
+fn declare_domain_at(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()> {
     relay.cluster.apply(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: mail}}\nspec:\n  \
          domain: {name}.test\n  inbound: {{targets: [{{host: '{host}', port: {port}}}]}}\n"
@@ -188,8 +189,8 @@ pub fn wait_until_accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str
     let what = format!("every edge takes mail from {sender} to {recipient}");
     relay.until(&what, SHORT_TIMEOUT, || {
         for pod in relay.pods("edgepool")? {
-            let edge = relay.edge_at(&pod)?;
-            let answer = smtp::recipient(edge, sender, recipient)?;
+            let edge = relay.edge_pod_address(&pod)?;
+            let answer = smtp::rcpt_reply(edge, sender, recipient)?;
             ensure!(answer.starts_with("250"), "{pod}: {answer}");
         }
         Ok(())

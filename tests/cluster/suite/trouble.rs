@@ -16,8 +16,9 @@ const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Timeout for an evicted node to transfer leadership, which may take its one-minute grace period,
 /// and restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of steps long enough to be interrupted reliably: a node joining, and a node handing over
-/// its groups. The other steps take under a second on a fast machine; the fail points in `scale`
+/// Minimum number of node replacement steps during which the operator must be killed. Only two
+/// steps are long enough to interrupt reliably: a node joining, and a node handing over its Raft
+/// groups. The other steps take under a second on a fast machine; the fail points in `scale.rs`
 /// cover each of their writes.
 const MIN_KILLS: usize = 2;
 
@@ -41,14 +42,14 @@ fn of_two_queue_nodes_that_are_evicted_at_once_the_second_stays() {
         wait_for_restart(&relay, &pods[0], &first)?;
         relay.wait_for_replicas("queuepool", 3)?;
         ensure!(relay.pods("queuepool")? == pods, "not the same nodes");
-        // Now the second may go.
+        // The first pod is ready again, so the disruption budget now allows evicting the second.
         let second = uid(&relay, &pods[1])?;
         relay.until("the second is evicted", SHORT_TIMEOUT, || {
             evict(&relay, &pods[1])
         })?;
         wait_for_restart(&relay, &pods[1], &second)?;
         relay.wait_for_replicas("queuepool", 3)?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
@@ -57,11 +58,11 @@ fn uid(relay: &Relay<'_>, pod: &str) -> Result<String> {
 }
 
 /// Waits until a new pod with this name is ready. Before that, the pool's status may be stale.
-fn wait_for_restart(relay: &Relay<'_>, pod: &str, before: &str) -> Result<()> {
+fn wait_for_restart(relay: &Relay<'_>, pod: &str, old_uid: &str) -> Result<()> {
     relay.until(&format!("{pod} is back"), RESTART_TIMEOUT, || {
         let ready = "{.status.conditions[?(@.type=='Ready')].status}";
         let ready = relay.field(&format!("pod/{pod}"), ready)?;
-        ensure!(uid(relay, pod)? != before, "it has not gone yet");
+        ensure!(uid(relay, pod)? != old_uid, "it has not gone yet");
         ensure!(ready == "True", "it is not ready");
         Ok(())
     })
@@ -90,7 +91,7 @@ fn node_with_lost_volume_is_replaced_despite_operator_kills() {
         relay.kubectl(&["delete", "pvc", &format!("data-{lost}"), "--wait=false"])?;
         relay.kubectl(&["delete", "pod", &lost, "--force", "--grace-period=0"])?;
         let (mut seen, mut killed_in) = (BTreeSet::new(), BTreeSet::new());
-        while !(replaced(&relay, &lost)? && relay.pods("queuepool")?.len() == 3) {
+        while !(is_replaced(&relay, &lost)? && relay.pods("queuepool")?.len() == 3) {
             if start.elapsed() > STARTUP_TIMEOUT {
                 bail!("not replaced; steps seen: {seen:?}");
             }
@@ -110,12 +111,12 @@ fn node_with_lost_volume_is_replaced_despite_operator_kills() {
             killed_in.len() >= MIN_KILLS,
             "the operator was killed in these steps only: {killed_in:?}"
         );
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
 /// Returns whether the queue has three members and `pod` is not one of them.
-fn replaced(relay: &Relay<'_>, pod: &str) -> Result<bool> {
+fn is_replaced(relay: &Relay<'_>, pod: &str) -> Result<bool> {
     let members = relay.field("queuepool/postroad", "{.status.members[*].podName}")?;
     let members: Vec<&str> = members.split_whitespace().collect();
     Ok(members.len() == 3 && !members.contains(&pod))
@@ -134,13 +135,13 @@ fn mail_flows_during_api_server_outage_and_pools_converge() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "headless")?;
-        let away = Duration::from_secs(size(30, 120));
+        let outage = Duration::from_secs(size(30, 120));
         // Changes requested just before the outage must be applied after it.
         relay.scale("edgepool", 3)?;
         relay.scale("queuepool", 4)?;
         ensure!(cluster.script("apiserver").arg("stop").status()?.success());
         let start = Instant::now();
-        while start.elapsed() < away {
+        while start.elapsed() < outage {
             traffic.wait_for_acks(20)?;
         }
         ensure!(cluster.script("apiserver").arg("start").status()?.success());
@@ -151,6 +152,6 @@ fn mail_flows_during_api_server_outage_and_pools_converge() {
             "as declared {:?} after the API server came back",
             back.elapsed()
         );
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }

@@ -41,12 +41,14 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
         relay.scale("deliverypool", 0)?;
         relay.wait_for_replicas("deliverypool", 0)?;
         traffic.wait_for_acks(40)?;
-        // The reinstalled relay has a new address, so a running client would hang on the old one.
+        // Stop the client: the reinstalled relay gets a new address, and the client would hang on
+        // the old one.
         traffic.stop();
         let before = retained_objects(&relay)?;
         let start = Instant::now();
         cluster.shell(&shell_block("docs/uninstall.md", "\n## In short\n", 0)?)?;
-        // Waits until the pods are gone.
+        // The manual's commands have already removed the releases. This call waits until the pods
+        // are gone.
         relay.uninstall()?;
         eprintln!("uninstalled after {:?}", start.elapsed());
         let stayed = retained_objects(&relay)?;
@@ -92,17 +94,19 @@ fn empty_queue_is_deleted_even_after_its_cluster() {
         // Ensures that the operator is installed.
         Relay::ready(cluster)?;
         cluster.apply(EPHEMERAL_QUEUE)?;
-        let ours = |arguments: &[&str]| {
+        let namespaced_kubectl = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
         };
         let ready = ["wait", "--for=condition=Ready", "queuepool/brief"];
-        cluster.until("the queue is ready", STARTUP_TIMEOUT, || ours(&ready))?;
-        ours(&["delete", "relaycluster", "brief"])?;
-        ours(&["delete", "queuepool", "brief", "--wait=false"])?;
+        cluster.until("the queue is ready", STARTUP_TIMEOUT, || {
+            namespaced_kubectl(&ready)
+        })?;
+        namespaced_kubectl(&["delete", "relaycluster", "brief"])?;
+        namespaced_kubectl(&["delete", "queuepool", "brief", "--wait=false"])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
         cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
-            let left = ours(&left)?;
+            let left = namespaced_kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
         })
@@ -135,7 +139,7 @@ fn non_empty_queue_is_deleted_only_when_forced() {
         Relay::ready(cluster)?;
         cluster.apply(EPHEMERAL_QUEUE)?;
         cluster.apply(EDGE_AND_DOMAIN)?;
-        let ours = |arguments: &[&str]| {
+        let namespaced_kubectl = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
         };
@@ -149,17 +153,17 @@ fn non_empty_queue_is_deleted_only_when_forced() {
             ip,
         ];
         cluster.until("a message is in the queue", STARTUP_TIMEOUT, || {
-            let edge = SocketAddr::new(ours(&pod)?.parse()?, 2525);
+            let edge = SocketAddr::new(namespaced_kubectl(&pod)?.parse()?, 2525);
             let message = "Subject: left\r\n\r\nOne line.";
             let answer = smtp::send(edge, "a@origin.test", "b@brief.test", message)?;
             ensure!(answer.starts_with("250"), "{answer}");
             Ok(())
         })?;
 
-        ours(&["delete", "queuepool", "brief", "--wait=false"])?;
+        namespaced_kubectl(&["delete", "queuepool", "brief", "--wait=false"])?;
         let wait_for_message = |expected: &str| {
             cluster.until(expected, STARTUP_TIMEOUT, || {
-                let pool = ours(&["get", "queuepool", "brief", "-o", "yaml"])?;
+                let pool = namespaced_kubectl(&["get", "queuepool", "brief", "-o", "yaml"])?;
                 ensure!(pool.contains(expected), "{pool}");
                 Ok(())
             })
@@ -176,19 +180,19 @@ fn non_empty_queue_is_deleted_only_when_forced() {
             "-o",
             "name",
         ];
-        let edges = ours(&edges)?;
+        let edges = namespaced_kubectl(&edges)?;
         ensure!(edges.is_empty(), "they accept mail: {edges}");
-        let claims = ours(&["get", "pvc", "-o", "name"])?;
+        let claims = namespaced_kubectl(&["get", "pvc", "-o", "name"])?;
         ensure!(!claims.is_empty(), "the mail is gone");
 
-        ours(&[
+        namespaced_kubectl(&[
             "annotate",
             "queuepool/brief",
             "postroad.dev/force-forget=true",
         ])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
         cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
-            let left = ours(&left)?;
+            let left = namespaced_kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
         })

@@ -39,7 +39,7 @@ fn another_image_reaches_all_nodes_under_load_and_no_mail_is_lost() {
             eprintln!("{image} is everywhere after {:?}", start.elapsed());
             check_rollout_order(&relay)?;
         }
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
@@ -54,7 +54,8 @@ fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_
         let pods = relay.kubectl(&["get", "pods", "-A", "-l", ours, "-o", each])?;
         let restricted =
             |pod: &str| pod.starts_with("Never ") && pod.contains(r#"["amd64","arm64"]"#);
-        // Seven nodes and two operators.
+        // Expect at least nine pods (seven nodes and two operators), each with pull policy Never
+        // and an architecture affinity.
         ensure!(
             pods.lines().count() >= 9 && pods.lines().all(restricted),
             "{pods}"
@@ -108,7 +109,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
 
         let mut edges = Vec::new();
         for pod in relay.pods("edgepool")? {
-            let edge = relay.edge_at(&pod)?;
+            let edge = relay.edge_pod_address(&pod)?;
             relay.until("the edge shows its certificate", SHORT_TIMEOUT, || {
                 served_certificate(edge)
             })?;
@@ -147,7 +148,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
         let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25});
         relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))?;
         relay.wait_for_replicas("edgepool", 2)?;
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 

@@ -12,17 +12,17 @@ use crate::relay::{Relay, SHORT_TIMEOUT};
 
 const NAMESPACE: &str = "volumes";
 const POOL: &str = "queuepool/postroad";
-/// The image's UID.
-const USER: u32 = 65532;
+/// The UID that the Postroad image runs as.
+const IMAGE_UID: u32 = 65532;
 
 /// Creates non-expandable volumes of 2Gi and 3Gi, and returns their storage class.
-fn fixed_volumes(cluster: &Kubernetes) -> Result<String> {
+fn create_fixed_size_volumes(cluster: &Kubernetes) -> Result<String> {
     let class = format!("fixed-{}", std::process::id());
     for size in [2, 3] {
         let name = format!("{class}-{size}");
         let path = cluster.dir.join("volumes").join(&name);
         fs::create_dir_all(&path)?;
-        chown(&path, Some(USER), Some(USER))?;
+        chown(&path, Some(IMAGE_UID), Some(IMAGE_UID))?;
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {
             "capacity": {"storage": format!("{size}Gi")}, "accessModes": ["ReadWriteOnce"],
             "storageClassName": class, "hostPath": {"path": path},
@@ -32,14 +32,14 @@ fn fixed_volumes(cluster: &Kubernetes) -> Result<String> {
     Ok(class)
 }
 
-/// Sets the size and waits for this reason of `Ready`.
+/// Sets the queue pool's volume size and waits until its Ready condition has `reason`.
 fn resize(cluster: &Kubernetes, size: &str, reason: &str) -> Result<()> {
     let patch = json!({"spec": {"storage": {"size": size}}}).to_string();
     cluster.kubectl(&["-n", NAMESPACE, "patch", POOL, "--type=merge", "-p", &patch])?;
-    wait_for(cluster, reason)
+    wait_for_ready_reason(cluster, reason)
 }
 
-fn wait_for(cluster: &Kubernetes, reason: &str) -> Result<()> {
+fn wait_for_ready_reason(cluster: &Kubernetes, reason: &str) -> Result<()> {
     cluster.until(reason, SHORT_TIMEOUT, || {
         let path = "{.status.conditions[?(@.type=='Ready')].reason}";
         let found = cluster.field(NAMESPACE, POOL, path)?;
@@ -50,13 +50,13 @@ fn wait_for(cluster: &Kubernetes, reason: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn helm_waits_for_the_pods_and_the_advice_for_a_fixed_volume_works() {
+fn helm_waits_for_pods_and_volume_resize_advice_works() {
     crate::in_namespace(NAMESPACE, |cluster| {
         // Ensures that the operator is installed.
         Relay::ready(cluster)?;
-        let class = fixed_volumes(cluster)?;
-        // The second round changes only the RelayCluster, so the pool's generation does not show
-        // it.
+        let class = create_fixed_size_volumes(cluster)?;
+        // The upgrade changes only the RelayCluster, not the pool's generation. Helm must still
+        // wait for the new pod.
         for round in ["install", "upgrade"] {
             cluster.shell(&format!(
                 "helm upgrade --install small charts/postroad-cluster -n {NAMESPACE} --create-namespace --wait \
@@ -77,7 +77,7 @@ fn helm_waits_for_the_pods_and_the_advice_for_a_fixed_volume_works() {
             .replace("--replicas=4", "--replicas=2")
             .replace("--replicas=3", "--replicas=1");
         cluster.shell(&advice)?;
-        wait_for(cluster, "AsDeclared")?;
+        wait_for_ready_reason(cluster, "AsDeclared")?;
         let claim = cluster.field(NAMESPACE, POOL, "pvc/{.status.members[*].pvcName}")?;
         let size = cluster.field(NAMESPACE, &claim, "{.status.capacity.storage}")?;
         ensure!(size == "3Gi", "{claim} has {size}");

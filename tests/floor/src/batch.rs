@@ -31,14 +31,15 @@ impl Batch {
     }
 
     /// Returns the buffer into which to read the batch's length prefix.
-    pub fn head(&mut self) -> &mut [u8] {
-        &mut self.grown_to(LENGTH_BYTES)[..]
+    pub fn length_prefix_mut(&mut self) -> &mut [u8] {
+        &mut self.grow_to(LENGTH_BYTES)[..]
     }
 
-    /// Returns the buffer into which to read the payload, once [`Batch::head`] is filled.
-    pub fn rest(&mut self) -> &mut [u8] {
-        let rest = length(&self.buffer).map_or(0, |(length, _)| length);
-        &mut self.grown_to(LENGTH_BYTES + rest)[LENGTH_BYTES..]
+    /// Returns the buffer into which to read the payload, once [`Batch::length_prefix_mut`] is
+    /// filled.
+    pub fn payload_mut(&mut self) -> &mut [u8] {
+        let rest = split_length_prefix(&self.buffer).map_or(0, |(length, _)| length);
+        &mut self.grow_to(LENGTH_BYTES + rest)[LENGTH_BYTES..]
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -48,20 +49,20 @@ impl Batch {
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.as_bytes()[LENGTH_BYTES..];
         std::iter::from_fn(move || {
-            let (length, after) = length(rest)?;
+            let (length, after) = split_length_prefix(rest)?;
             rest = &after[length..];
             Some(&after[..length])
         })
     }
 
-    fn grown_to(&mut self, end: usize) -> &mut [u8] {
+    fn grow_to(&mut self, end: usize) -> &mut [u8] {
         self.buffer.resize(self.buffer.len().max(end), 0);
         self.end = end;
         &mut self.buffer[..end]
     }
 }
 
-fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+fn split_length_prefix(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     Some((u64::from_le_bytes(*length) as usize, rest))
 }

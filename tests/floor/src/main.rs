@@ -15,7 +15,7 @@
 //! ```
 
 mod batch;
-mod copies;
+mod replicas;
 mod smtp;
 
 use std::io;
@@ -25,19 +25,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::unbounded_channel;
 
 use batch::Batch;
-use copies::Log;
+use replicas::Log;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> io::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["alone", listen, next_hop, file] => alone(listen, next_hop, file).await,
+        ["alone", listen, next_hop, file] => run_standalone(listen, next_hop, file).await,
         ["edge", listen, leader] => edge(listen, leader).await,
         ["leader", listen, file, first, second, delivery] => {
-            copies::lead(listen, file, [first, second], delivery)
+            replicas::run_leader(listen, file, [first, second], delivery)
         }
-        ["follower", listen, file] => copies::follow(listen, file),
+        ["follower", listen, file] => replicas::run_follower(listen, file),
         ["delivery", listen, next_hop] => delivery(listen, next_hop).await,
         _ => Err(io::Error::other(
             "unknown arguments: tests/floor/src/main.rs lists the roles",
@@ -45,7 +45,7 @@ async fn main() -> io::Result<()> {
     }
 }
 
-async fn alone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
+async fn run_standalone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
     let (mut log, next_hop) = (Log::create(file)?, smtp::NextHop::new(next_hop));
     let (to, mut accepted) = unbounded_channel();
     let (synced, mut durable) = unbounded_channel();
@@ -53,7 +53,7 @@ async fn alone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
         let (mut messages, mut batch) = (Vec::new(), Batch::default());
         while accepted.blocking_recv_many(&mut messages, batch::MESSAGES_MAX) > 0 {
             batch.fill(&messages);
-            log.sync(&batch).expect("the log can be written");
+            log.write_and_sync(&batch).expect("the log can be written");
             let _ = synced.send(std::mem::take(&mut messages));
         }
     });
@@ -69,7 +69,7 @@ async fn alone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
 }
 
 async fn edge(listen: &str, leader: &str) -> io::Result<()> {
-    let leader = copies::connect(leader)?;
+    let leader = replicas::connect(leader)?;
     leader.set_nonblocking(true)?;
     let mut leader = TcpStream::from_std(leader)?;
     let (to, mut accepted) = unbounded_channel();
@@ -92,8 +92,8 @@ async fn delivery(listen: &str, next_hop: &str) -> io::Result<()> {
     let (mut leader, _) = TcpListener::bind(listen).await?.accept().await?;
     let (next_hop, mut batch) = (smtp::NextHop::new(next_hop), Batch::default());
     loop {
-        leader.read_exact(batch.head()).await?;
-        leader.read_exact(batch.rest()).await?;
+        leader.read_exact(batch.length_prefix_mut()).await?;
+        leader.read_exact(batch.payload_mut()).await?;
         for content in batch.messages() {
             next_hop.send(content.to_vec());
         }

@@ -107,7 +107,7 @@ impl Pool {
     }
 }
 
-/// Sends text and waits for this many replies of one line each.
+/// Sends `text` and waits for `replies` single-line SMTP replies.
 async fn send_and_wait(server: &mut TcpStream, text: &[u8], replies: usize) -> io::Result<()> {
     server.write_all(text).await?;
     let complete = |it: &[u8]| it.iter().filter(|byte| **byte == b'\n').count() >= replies;

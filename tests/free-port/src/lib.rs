@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Below Linux's ephemeral range (32768 and up), so that no outgoing connection takes a port before
-/// a program binds it or while the program restarts. `postroad up` picks its queue ports above this
-/// range.
+/// The range from which ports are picked. It is below Linux's ephemeral range (32768 and up), so
+/// that no outgoing connection takes a port before a program binds it or while the program
+/// restarts. `postroad up` picks its queue ports above this range.
 const PORTS: Range<u16> = 12_000..20_000;
 /// Number of random ports to try before failing.
 const MAX_ATTEMPTS: usize = 200;
@@ -19,7 +19,7 @@ pub fn free_port() -> Result<u16> {
     free_port_on(&[IpAddr::V4(Ipv4Addr::LOCALHOST)])
 }
 
-/// A port that is free on each of these addresses, for TCP and UDP.
+/// Returns a port that is free on each of `addresses`, for both TCP and UDP.
 pub fn free_port_on(addresses: &[IpAddr]) -> Result<u16> {
     let free = |port| {
         addresses.iter().all(|address| {
@@ -36,7 +36,8 @@ pub fn free_port_on(addresses: &[IpAddr]) -> Result<u16> {
         })
 }
 
-/// Reserves a port against all other tests until this process ends. Returns false if one has it.
+/// Reserves a port against all other tests until this process ends. Returns false if the port is
+/// already reserved.
 ///
 /// The lock is an abstract socket: like a port, it belongs to a network namespace, and the kernel
 /// releases it when the process dies.

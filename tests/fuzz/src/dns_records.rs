@@ -1,4 +1,5 @@
-//! SPF, DKIM and DMARC, with the input published in a scripted DNS.
+//! Fuzz checks for SPF, DKIM and DMARC. The fuzz input is published as records in a mock DNS
+//! resolver.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use message::Mailbox;
 use crate::packet_bytes;
 
 const MESSAGE: &[u8] = b"From: ann@mail.shop.example\r\n\r\nhello\r\n";
-/// DNS queries for one message: about 120 for each of two SPF checks at their limits, and the rest.
+/// Maximum DNS queries to verify one message: about 120 for each of two SPF checks at their limits,
+/// plus those for DKIM and DMARC.
 const QUERIES_MAX: usize = 300;
 
 /// Fuzzes SPF. The input is two lines: the records of `shop.example` and `other.example`.
@@ -84,7 +86,7 @@ fn verify(records: &[(&str, &[u8])], message: &[u8]) -> Results {
         .chain(results.dkim.iter().map(|one| one.outcome))
         .chain(results.dmarc.iter().map(|one| one.outcome));
     assert!(outcomes.all(|outcome| outcome != Outcome::TempError));
-    assert!(zone.questions() <= QUERIES_MAX);
+    assert!(zone.query_count() <= QUERIES_MAX);
     let field = results.field("mx.example");
     assert!(field.len() < FIELD_BYTES_MAX);
     for line in field.trim_end().split("\r\n\t") {

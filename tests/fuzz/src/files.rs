@@ -1,4 +1,4 @@
-//! Files with private keys and certificates.
+//! Fuzz check for the parsers of private key and certificate files.
 
 /// Parses the input as a private key, a certificate chain and a sealing key, and redacts keys in
 /// it.

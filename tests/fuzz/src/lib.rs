@@ -9,7 +9,8 @@ mod message;
 mod peers;
 mod sessions;
 
-// These two are private to crates that would add gRPC and Kubernetes to the instrumented build.
+// Include these two modules by path: they are private to crates that would add gRPC and Kubernetes
+// to the instrumented build.
 #[allow(dead_code, reason = "the edge uses the rest")]
 #[path = "../../../crates/accept/edge/src/proxy.rs"]
 mod proxy_header;
@@ -22,7 +23,8 @@ pub use message::{address, header, mime, report};
 pub use peers::{milter, proxy, sasl};
 pub use sessions::{smtp_client, smtp_server};
 
-/// A check of one input.
+/// A fuzz check. It panics on a violated invariant, and returns whether the parser accepted the
+/// input.
 pub type Check = fn(&[u8]) -> bool;
 
 /// Every target, by the name of its directory in `seeds/`.

@@ -29,7 +29,8 @@ pub fn address(input: &[u8]) -> bool {
     true
 }
 
-/// Scans a header, reads its authors, and completes it as for a submitted message.
+/// Fuzzes header handling: scans the input as a message header, extracts its author addresses, and
+/// adds missing fields as on submission.
 pub fn header(input: &[u8]) -> bool {
     let scan = |packet_bytes: usize| {
         let mut scanner = HeaderScanner::default();
@@ -51,7 +52,8 @@ pub fn header(input: &[u8]) -> bool {
             .is_none_or(|id| id.len() <= MESSAGE_ID_BYTES_MAX)
     );
     for value in [&summary.from, &summary.subject].into_iter().flatten() {
-        // The last line may start just below the limit, and U+FFFD has three bytes.
+        // Allow four times the field limit: the last line may start just below the limit, and each
+        // invalid byte becomes a three-byte U+FFFD.
         assert!(value.len() <= 4 * FIELD_BYTES_MAX);
     }
     assert!(message::author::from_addresses(input).len() <= input.len());
@@ -98,7 +100,8 @@ pub fn mime(input: &[u8]) -> bool {
         return false;
     };
     assert!(converted.len() as u64 <= message::mime::converted_bytes_max(message.len() as u64));
-    // That bound has slack for small messages, which would hide a quadratic result here.
+    // `converted_bytes_max` has slack for small messages, which would hide quadratic growth, so
+    // also check a tighter linear bound.
     assert!(converted.len() <= 25 * message.len() + 256);
     true
 }

@@ -135,7 +135,8 @@ pub fn milter(input: &[u8]) -> bool {
             Ok(Next::Done(decision)) => break decision,
             Err(_) => return false,
         }
-        // A milter may ask for macros, whose values are longer than their names.
+        // The output bound is generous because a milter may request macros, whose values are longer
+        // than their names.
         assert!(written <= 32 * input.len() + 4096);
     };
     match &decision.verdict {

@@ -78,7 +78,8 @@ pub fn smtp_server(input: &[u8]) -> bool {
             },
             Output::Close => break,
         }
-        // EHLO has the highest ratio of reply size to command size.
+        // Bound the reply size by a factor that covers EHLO, which has the highest ratio of reply
+        // size to command size.
         assert!(replies.len() <= 64 * input.len() + 4096);
         assert!(content.len() as u64 <= MESSAGE_BYTES_MAX);
     }
@@ -86,10 +87,11 @@ pub fn smtp_server(input: &[u8]) -> bool {
     has_committed
 }
 
-/// Sends two messages. Commands are bounded, and each recipient gets one result of bounded size.
+/// Fuzzes the SMTP client: sends two messages, with the input as the server's replies. Checks that
+/// the commands are bounded and that each recipient gets one result of bounded size.
 pub fn smtp_client(input: &[u8]) -> bool {
     use client::{Answer, Output, Question};
-    // U+FFFD has three bytes.
+    // Three times the reply limit, because each invalid byte becomes a three-byte U+FFFD.
     const TEXT_BYTES_MAX: usize = 3 * REPLY_LINES_MAX * REPLY_LINE_BYTES_MAX;
     const CONTENT: &[u8] = b"Subject: x\r\n\r\n.\r\n";
     let ([by_line, lmtp, chunking, starttls, logs_in, ..], input) = split_flags(input);
@@ -146,7 +148,7 @@ pub fn smtp_client(input: &[u8]) -> bool {
             },
             Output::Close => break,
         }
-        // SCRAM repeats the server's nonce.
+        // The output may grow with the input, because SCRAM echoes the server's nonce.
         assert!(written <= input.len() + 2048);
     }
     // The session may have closed before the last transaction started.

@@ -30,8 +30,8 @@ fn main() -> Result<()> {
         .nth(2)
         .context("the package `tests` stands in the workspace's root")?;
     let mut stale = Vec::new();
-    let mut files = wire_types(root)?;
-    files.extend(definitions()?);
+    let mut files = generate_grpc_code(root)?;
+    files.extend(generate_crds_and_rbac()?);
     files.extend(reference::pages(root)?);
     for file in files {
         let path = root.join(&file.path);
@@ -58,7 +58,7 @@ fn main() -> Result<()> {
 }
 
 /// Generates Rust code for the messages and services of `proto/postroad/v1/*.proto`.
-fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
+fn generate_grpc_code(root: &Path) -> Result<Vec<GeneratedFile>> {
     let include = root.join("proto");
     let folder = include.join("postroad/v1");
     let mut sources = Vec::new();
@@ -95,8 +95,8 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
     ])
 }
 
-/// Splits generated code into the messages and tonic's client and server modules, so that the
-/// crate `proto` builds without tonic. Both parts keep the first line, which marks them as generated.
+/// Splits generated code into the messages and tonic's client and server modules, so that the crate
+/// `proto` builds without tonic. Both parts keep the first line, which marks them as generated.
 fn split_services(code: &str) -> (String, String) {
     let mut lines = code.split_inclusive('\n');
     let mut messages = lines.next().unwrap_or_default().to_owned();
@@ -115,7 +115,7 @@ fn split_services(code: &str) -> (String, String) {
 }
 
 /// Generates the CRDs and the operator's RBAC rules.
-fn definitions() -> Result<Vec<GeneratedFile>> {
+fn generate_crds_and_rbac() -> Result<Vec<GeneratedFile>> {
     let folder = Path::new("charts/postroad");
     let mut files = vec![GeneratedFile {
         path: folder.join("cluster-role.yaml"),

@@ -134,7 +134,7 @@ pub fn run(command: &mut Command) -> Result<String> {
 
 /// True when the program is found on PATH or in the folders of system programs, which a user's PATH
 /// often lacks.
-pub fn exists(program: &str) -> bool {
+pub fn program_exists(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(Into::into);
     std::env::split_paths(&path)
@@ -144,7 +144,7 @@ pub fn exists(program: &str) -> bool {
 
 /// Returns the user and system CPU time of these processes and all their descendants, including
 /// exited ones. Linux reports it in ticks, usually of 10 ms.
-pub fn cpu(roots: &[u32]) -> Duration {
+pub fn process_tree_cpu_time(roots: &[u32]) -> Duration {
     let stats: HashMap<u32, Stat> = fs::read_dir("/proc")
         .into_iter()
         .flatten()
@@ -168,25 +168,25 @@ pub fn cpu(roots: &[u32]) -> Duration {
     let ticks = stats
         .iter()
         .filter(|(pid, _)| ours(**pid))
-        .map(|(_, stat)| stat.own + stat.reaped)
+        .map(|(_, stat)| stat.own_ticks + stat.reaped_ticks)
         .sum();
     from_ticks(ticks)
 }
 
-/// CPU time of this process without its children.
+/// Returns the CPU time of this process, excluding its children.
 pub fn own_cpu() -> Duration {
-    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.own))
+    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.own_ticks))
 }
 
-/// CPU time of all children of this process that have ended and were waited for.
+/// Returns the CPU time of all children of this process that have exited and been waited for.
 pub fn reaped_cpu() -> Duration {
-    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.reaped))
+    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.reaped_ticks))
 }
 
 struct Stat {
     parent: u32,
-    own: u64,
-    reaped: u64,
+    own_ticks: u64,
+    reaped_ticks: u64,
 }
 
 fn stat(pid: u32) -> Option<Stat> {
@@ -199,8 +199,8 @@ fn stat(pid: u32) -> Option<Stat> {
     let field = |number: usize| numbers.get(number - 3)?.parse::<u64>().ok();
     Some(Stat {
         parent: u32::try_from(field(4)?).ok()?,
-        own: field(14)? + field(15)?,
-        reaped: field(16)? + field(17)?,
+        own_ticks: field(14)? + field(15)?,
+        reaped_ticks: field(16)? + field(17)?,
     })
 }
 

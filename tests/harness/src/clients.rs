@@ -1,11 +1,12 @@
-//! The public libraries that `tests/clients/fetch` provides.
+//! Access to the third-party client libraries, in other languages, that the script
+//! `tests/clients/fetch` downloads.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 
-/// `tests/clients`.
+/// Returns the path of the `tests/clients` directory.
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
 }

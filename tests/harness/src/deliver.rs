@@ -32,8 +32,8 @@ pub fn wrap_lease_request(what: lease_request::What) -> v1::LeaseRequest {
     v1::LeaseRequest { what: Some(what) }
 }
 
-/// Returns a `DeliveryStats` result for a message's only recipient.
-pub fn delivered() -> v1::RecipientResult {
+/// Returns a recipient result that marks a message's only recipient as delivered.
+pub fn delivered_result() -> v1::RecipientResult {
     v1::RecipientResult {
         recipient: 0,
         verdict: v1::Verdict::Delivered as i32,
@@ -63,7 +63,7 @@ pub async fn deliver_all(
     expected: usize,
 ) -> Result<DeliveryStats> {
     let (done, mut all) = mpsc::unbounded_channel();
-    let mut leases = Leases::new(client, shards, done);
+    let mut leases = LeaseStreams::new(client, shards, done);
     leases.open().await;
     let mut handouts = 0;
     let mut settles = JoinSet::new();
@@ -94,7 +94,8 @@ pub async fn deliver_all(
     Ok(DeliveryStats { handouts, openings })
 }
 
-/// Returns the settle request for a handout event, or `None` for other events.
+/// Returns a request that settles a newly leased queue item (a `Handout` event) as delivered, or
+/// `None` for other events.
 fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
     let Some(lease_event::What::Handout(handout)) = event.what else {
         return Ok(None);
@@ -112,35 +113,36 @@ fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
         token: handout.token,
         session: handout.session,
         release: false,
-        results: vec![delivered()],
+        results: vec![delivered_result()],
     }))
 }
 
-/// Settles an item and returns its ID, or `None` if the lease was fenced.
+/// Reports a queue item's delivery result and returns the item's ID, or `None` if the queue
+/// rejected the lease as stale (fenced).
 async fn settle(client: QueueClient, request: v1::SettleRequest) -> Option<(Bytes, u32)> {
     let item = request.item.clone()?;
     let outcome = client.settle(request).await;
     (outcome != SettleOutcome::Fenced).then_some((item.message, item.number))
 }
 
-/// Streams to the leaders, with a lease session for each shard.
-struct Leases<'a> {
+/// The Lease streams to the shard leaders, with one lease session for each shard.
+struct LeaseStreams<'a> {
     client: &'a QueueClient,
     shards: u32,
-    done: mpsc::UnboundedSender<LeaseEvent>,
+    event_sender: mpsc::UnboundedSender<LeaseEvent>,
     incarnation: Bytes,
     openings: usize,
     streams: JoinSet<()>,
 }
 
-impl<'a> Leases<'a> {
+impl<'a> LeaseStreams<'a> {
     fn new(client: &'a QueueClient, shards: u32, done: mpsc::UnboundedSender<LeaseEvent>) -> Self {
-        // Start with a timestamp, so that later incarnations compare greater.
+        // Prefix the incarnation ID with a timestamp, so that later incarnations compare greater.
         let begun = crate::queue::wall_ms().to_be_bytes();
-        Leases {
+        LeaseStreams {
             client,
             shards,
-            done,
+            event_sender: done,
             incarnation: Bytes::copy_from_slice(&[begun, rand::random()].concat()),
             openings: 0,
             streams: JoinSet::new(),
@@ -179,7 +181,7 @@ impl<'a> Leases<'a> {
         }
         to.send(wrap_lease_request(lease_request::What::Credit(CREDIT)))
             .await?;
-        let done = self.done.clone();
+        let done = self.event_sender.clone();
         self.streams.spawn(async move {
             let _keep = to;
             while let Some(Ok(event)) = events.next().await {

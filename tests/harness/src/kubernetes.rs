@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::child::run;
 use crate::netns;
-use crate::postfix::{self, Postfix, Setup};
+use crate::postfix::{self, Postfix, PostfixConfig};
 
 /// Address of the external mail server (see `tests/cluster/lib.sh`). `mx.test` in the cluster's
 /// DNS.
@@ -28,16 +28,17 @@ pub const IMAGE: &str = concat!("ghcr.io/postroad/postroad:", env!("CARGO_PKG_VE
 /// Network namespace of the external mail server.
 const EXTERNAL_NETNS: &str = "postroad-world";
 /// The user that owns the mailboxes.
-const NOBODY: u32 = 65534;
+const NOBODY_UID: u32 = 65534;
 /// Bounds of the poll interval. Most checks run kubectl, which takes CPU from the system under
 /// test.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Maximum lines of conditions, and of events, in failure diagnostics. A test may have a thousand
-/// domains.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Maximum number of condition lines, and separately of event lines, in failure diagnostics. A test
+/// may have a thousand domains.
 const DIAGNOSTIC_LINES_MAX: usize = 80;
-/// Prints each object with its generation, and below it its conditions.
-const CONDITIONS: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
+/// A kubectl output template that prints each object with its generation, followed by its
+/// conditions.
+const CONDITIONS_TEMPLATE: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
     {{with .status}}{{range .conditions}}  {{.type}}={{.status}} ({{.observedGeneration}}) {{.reason}}: {{.message}}\n{{end}}{{end}}{{end}}";
 
 /// Handle to the test cluster.
@@ -66,7 +67,7 @@ impl Kubernetes {
 
     /// Returns a command for a script in `tests/cluster`.
     pub fn script(&self, name: &str) -> Command {
-        let mut command = Command::new(checkout().join("tests/cluster").join(name));
+        let mut command = Command::new(repo_root().join("tests/cluster").join(name));
         command.env("POSTROAD_CLUSTER_DIR", &self.dir);
         command
     }
@@ -84,7 +85,7 @@ impl Kubernetes {
         path.push(":");
         path.push(std::env::var_os("PATH").unwrap_or_default());
         let mut shell = self.tool_at("bash".as_ref(), &["-euxc", lines]);
-        run(shell.env("PATH", path).current_dir(checkout()))
+        run(shell.env("PATH", path).current_dir(repo_root()))
     }
 
     /// Adds a tag to the image on every node.
@@ -92,7 +93,7 @@ impl Kubernetes {
     /// # Errors
     /// Fails if `ctr` fails.
     pub fn tag_image(&self, name: &str) -> Result<()> {
-        self.images_on_every_node(&["tag", "--force", IMAGE, name])
+        self.ctr_images_on_every_node(&["tag", "--force", IMAGE, name])
     }
 
     /// Loads an image archive on every node.
@@ -100,10 +101,10 @@ impl Kubernetes {
     /// # Errors
     /// Fails if `ctr` fails.
     pub fn import_image(&self, archive: &Path) -> Result<()> {
-        self.images_on_every_node(&["import", &archive.to_string_lossy()])
+        self.ctr_images_on_every_node(&["import", &archive.to_string_lossy()])
     }
 
-    fn images_on_every_node(&self, arguments: &[&str]) -> Result<()> {
+    fn ctr_images_on_every_node(&self, arguments: &[&str]) -> Result<()> {
         let mut sockets = vec![self.dir.join("containerd.sock")];
         for entry in fs::read_dir(&self.dir)? {
             let socket = entry?.path().join("containerd.sock");
@@ -121,7 +122,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// `kubectl` with these arguments, not started yet.
+    /// Returns an unstarted `kubectl` command with these arguments.
     pub fn command(&self, arguments: &[&str]) -> Command {
         self.tool("kubectl", arguments)
     }
@@ -208,7 +209,9 @@ impl Kubernetes {
                 Err(error) if Instant::now() > end => {
                     return Err(error.context(format!("{what}: not so within {limit:?}")));
                 }
-                Err(_) => std::thread::sleep((4 * begun.elapsed()).clamp(PAUSE_MIN, PAUSE_MAX)),
+                Err(_) => std::thread::sleep(
+                    (4 * begun.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX),
+                ),
             }
         }
     }
@@ -221,7 +224,7 @@ impl Kubernetes {
             self.kubectl(&all).unwrap_or_else(|error| error.to_string())
         };
         let kinds = "relayclusters,queuepools,deliverypools,edgepools,relaydomains";
-        let conditions = ask(&["get", kinds, "-o", CONDITIONS]);
+        let conditions = ask(&["get", kinds, "-o", CONDITIONS_TEMPLATE]);
         let conditions: Vec<&str> = conditions.lines().take(DIAGNOSTIC_LINES_MAX).collect();
         let events = ask(&["get", "events", "--sort-by=.lastTimestamp"]);
         let events: Vec<&str> = events.lines().collect();
@@ -245,7 +248,7 @@ impl Kubernetes {
 }
 
 /// Returns the repository root.
-pub fn checkout() -> PathBuf {
+pub fn repo_root() -> PathBuf {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
     harness.ancestors().nth(2).unwrap_or(harness).to_owned()
 }
@@ -264,12 +267,12 @@ impl ExternalMailServer {
     /// # Errors
     /// Fails if Postfix is missing or does not start, or if no cluster is up.
     pub fn start() -> Result<ExternalMailServer> {
-        postfix::installed()?;
+        postfix::check_installed()?;
         let dir = tempfile::Builder::new()
             .prefix("postroad-world-")
             .tempdir_in("/var/tmp")?;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
-        let setup = mailboxes(dir.path())?;
+        let setup = mailbox_config(dir.path())?;
         let postfix = Postfix::start(dir.path(), &setup, |program| {
             netns::command_in(EXTERNAL_NETNS, program)
         })?;
@@ -319,16 +322,16 @@ const USERS: [&str; 8] = [
 ];
 
 /// Returns a Postfix config with a mailbox for each user. Unknown recipients are rejected.
-fn mailboxes(dir: &Path) -> Result<Setup> {
+fn mailbox_config(dir: &Path) -> Result<PostfixConfig> {
     let mail = dir.join("mail");
     fs::create_dir_all(&mail)?;
-    chown(&mail, Some(NOBODY), Some(NOBODY)).context("a Postfix of our own needs root")?;
+    chown(&mail, Some(NOBODY_UID), Some(NOBODY_UID)).context("a Postfix of our own needs root")?;
     let users = dir.join("users");
     let lines =
         USERS.map(|user| format!("{user}@example.com {user}/\n{user}@world.test {user}/\n"));
     fs::write(&users, lines.concat())?;
-    let nobody = format!("static:{NOBODY}");
-    let mut setup = Setup::new(&format!("{EXTERNAL_MX_ADDRESS}:25"))
+    let nobody = format!("static:{NOBODY_UID}");
+    let mut setup = PostfixConfig::new(&format!("{EXTERNAL_MX_ADDRESS}:25"))
         .set("myhostname", "mx.test")
         .set("virtual_mailbox_domains", "example.com, world.test")
         .set("virtual_mailbox_base", &mail.display().to_string())

@@ -11,9 +11,10 @@ pub(crate) const PACKET_BYTES_MAX: usize = 512;
 /// TTL of answers. Typical for MX records, and short enough that long tests query again.
 const TTL_SECONDS: u32 = 300;
 const SOA: u16 = 6;
-/// A pointer to the name in the question, which owns every record here.
+/// A DNS compression pointer to the name in the question section. Every record in a response uses
+/// it as its owner name.
 const QUERY_NAME_POINTER: [u8; 2] = [0xc0, 12];
-/// An authoritative response, with recursion desired and available.
+/// DNS header flags for an authoritative response, with recursion desired and available.
 const RESPONSE_FLAGS: u16 = 0x8580;
 const SERVFAIL: u16 = 2;
 pub(crate) const NXDOMAIN: u16 = 3;
@@ -60,7 +61,7 @@ pub(crate) fn encode_name(name: &str) -> Vec<u8> {
 }
 
 /// Parses a query's lowercased name, type and end offset.
-fn question(packet: &[u8]) -> Option<(String, u16, usize)> {
+fn parse_question(packet: &[u8]) -> Option<(String, u16, usize)> {
     let (mut labels, mut at) = (Vec::new(), HEADER_BYTES);
     loop {
         let length = usize::from(*packet.get(at)?);
@@ -81,7 +82,7 @@ pub(crate) fn reply(
     packet: &[u8],
     lookup: impl Fn(&str, u16) -> (u16, Vec<Vec<u8>>),
 ) -> Option<Vec<u8>> {
-    let (name, query_type, end) = question(packet)?;
+    let (name, query_type, end) = parse_question(packet)?;
     let (code, answers) = lookup(&name, query_type);
     let mut out = packet.get(..2)?.to_vec();
     let authorities = u16::from(answers.is_empty());

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::child::{Process, exists, run};
+use crate::child::{Process, program_exists, run};
 
 /// Startup timeout. Postfix checks all its files at startup, which is slow on a loaded machine.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running Postfix, stopped on drop. The caller owns its directory.
 #[derive(Debug)]
@@ -24,21 +24,21 @@ pub struct Postfix {
 
 /// The config of a Postfix instance.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct PostfixConfig {
     /// Extra `main.cf` settings, appended to the common ones.
     pub main: Vec<(String, String)>,
-    /// `address:port` of its smtpd.
+    /// The `address:port` on which Postfix's smtpd listens.
     pub listen: String,
     /// Extra `master.cf` lines, appended to the common ones.
     pub services: Vec<String>,
-    /// Write the log to `DIR/log/maillog`; else it goes to the machine's syslog.
+    /// Whether to write the log to `DIR/log/maillog` instead of the machine's syslog.
     pub log: bool,
 }
 
-impl Setup {
+impl PostfixConfig {
     /// Returns a config that listens on `listen` and has no mail routing.
-    pub fn new(listen: &str) -> Setup {
-        Setup {
+    pub fn new(listen: &str) -> PostfixConfig {
+        PostfixConfig {
             main: Vec::new(),
             listen: listen.to_owned(),
             services: Vec::new(),
@@ -48,7 +48,7 @@ impl Setup {
 
     /// Sets a `main.cf` parameter, replacing any earlier value.
     #[must_use]
-    pub fn set(mut self, name: &str, value: &str) -> Setup {
+    pub fn set(mut self, name: &str, value: &str) -> PostfixConfig {
         self.main.retain(|(earlier, _)| earlier != name);
         self.main.push((name.to_owned(), value.to_owned()));
         self
@@ -59,9 +59,9 @@ impl Setup {
 ///
 /// # Errors
 /// Names the missing program and how to install it.
-pub fn installed() -> Result<()> {
+pub fn check_installed() -> Result<()> {
     for program in ["postfix", "smtp-source", "smtp-sink"] {
-        if !exists(program) {
+        if !program_exists(program) {
             bail!("{program} is missing; install it, on Debian with: apt-get install postfix");
         }
     }
@@ -75,7 +75,11 @@ impl Postfix {
     ///
     /// # Errors
     /// Fails on I/O errors or if Postfix does not start.
-    pub fn start(dir: &Path, setup: &Setup, command: impl Fn(&str) -> Command) -> Result<Postfix> {
+    pub fn start(
+        dir: &Path,
+        setup: &PostfixConfig,
+        command: impl Fn(&str) -> Command,
+    ) -> Result<Postfix> {
         let (config, queue, data) = (dir.join("etc"), dir.join("spool"), dir.join("data"));
         let log = dir.join("log");
         for each in [&config, &queue, &data, &log] {
@@ -94,14 +98,14 @@ impl Postfix {
             master: Process::start("postfix", &mut start)?,
             dir: dir.to_owned(),
         };
-        postfix.ready()?;
+        postfix.wait_until_ready()?;
         Ok(postfix)
     }
 
-    fn ready(&mut self) -> Result<()> {
+    fn wait_until_ready(&mut self) -> Result<()> {
         let (pid, until) = (
             self.dir.join("spool/pid/master.pid"),
-            Instant::now() + START_LIMIT,
+            Instant::now() + START_TIMEOUT,
         );
         let public = self.dir.join("spool/public/qmgr");
         while !(pid.exists() && public.exists()) {
@@ -152,7 +156,7 @@ impl Drop for Postfix {
     }
 }
 
-fn main_cf(dir: &Path, setup: &Setup) -> String {
+fn main_cf(dir: &Path, setup: &PostfixConfig) -> String {
     let path = |name: &str| dir.join(name).display().to_string();
     let mut lines = vec![
         ("compatibility_level".to_owned(), "3.6".to_owned()),
@@ -183,9 +187,9 @@ fn main_cf(dir: &Path, setup: &Setup) -> String {
         .collect()
 }
 
-/// Returns Debian's default services without chroot, which would need library copies in each queue
-/// directory.
-fn master_cf(setup: &Setup) -> String {
+/// Returns the text of `master.cf`: Debian's default services plus those of `setup`. Chroot is off,
+/// because it would need library copies in each queue directory.
+fn master_cf(setup: &PostfixConfig) -> String {
     const SERVICES: &str = "\
 cleanup   unix  n  -  n  -     0  cleanup
 qmgr      unix  n  -  n  300   1  qmgr

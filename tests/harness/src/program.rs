@@ -10,7 +10,7 @@ use rpc::{Role, pki};
 use crate::child::Process;
 
 /// The cluster id of all tests.
-const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
+const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
 /// Value for `--disk-bytes`. A queue node keeps a fraction of it free, which a large, nearly full
 /// disk might not allow.
 pub const DISK_BYTES: &str = "32GiB";
@@ -21,7 +21,7 @@ pub const DISK_BYTES: &str = "32GiB";
 ///
 /// # Errors
 /// Fails if the file cannot be written or `program` cannot be started.
-pub fn relay_to(
+pub fn write_relay_config(
     program: &Path,
     dir: &Path,
     domain: &str,
@@ -39,7 +39,8 @@ pub fn relay_to(
         fs::write(dir.join("test.yaml"), text)
     };
     write("    verification: Off\n")?;
-    // Older binaries reject the `verification` field.
+    // If `postroad check` fails, this is an older binary that rejects the `verification` field, so
+    // write the file without it.
     let check = Command::new(program)
         .args(["check", "-f"])
         .arg(dir)
@@ -104,7 +105,7 @@ impl Cluster {
             let pki = cluster.issue(Role::Queue, &node.to_string())?;
             let mut command = command();
             command
-                .args(["queue", "--cluster-id", CLUSTER])
+                .args(["queue", "--cluster-id", CLUSTER_ID])
                 .args(["--node-id", &node.to_string()])
                 .args(["--initial-cluster", &initial.join(",")])
                 .args(["--shards", &shards.to_string()])
@@ -166,7 +167,7 @@ impl Cluster {
         &self.endpoints
     }
 
-    /// Process ids.
+    /// Returns the process IDs of all nodes.
     pub fn pids(&self) -> Vec<u32> {
         self.nodes
             .iter()

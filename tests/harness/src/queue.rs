@@ -18,12 +18,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// How the nodes are started.
+/// Settings for starting in-process queue nodes.
 #[derive(Clone)]
 pub struct Options {
     /// Number of queue nodes.
     pub replicas: u64,
-    /// How many shards.
+    /// Number of queue shards.
     pub shards: u32,
     /// See [`Config::disk_bytes`].
     pub disk_bytes: Option<u64>,
@@ -32,7 +32,7 @@ pub struct Options {
     /// See [`Config::history`].
     pub history: queue_node::HistoryConfig,
     /// See [`Config::retry`].
-    pub retry: watch::Receiver<queue::retry::Policy>,
+    pub retry: watch::Receiver<queue::retry::RetryPolicy>,
     /// See [`Config::report_settings`].
     pub report_settings: watch::Receiver<Option<Arc<queue_node::ReportSettings>>>,
     /// See [`Config::state_machine`].
@@ -51,7 +51,7 @@ impl Default for Options {
             disk_bytes: None,
             segment_bytes: 4 << 20,
             history: queue_node::HistoryConfig::default(),
-            retry: watch::channel(queue::retry::Policy::default()).1,
+            retry: watch::channel(queue::retry::RetryPolicy::default()).1,
             report_settings: watch::channel(Some(report_settings())).1,
             state_machine: replica::wire::log::STATE_MACHINE_VERSION,
             upgrade_after: Duration::ZERO,
@@ -68,7 +68,7 @@ pub fn report_settings() -> Arc<queue_node::ReportSettings> {
     })
 }
 
-/// Queue nodes of one cluster.
+/// A test cluster of queue nodes that run in this process.
 pub struct Queue {
     dir: PathBuf,
     /// Options for nodes started from now on.
@@ -87,7 +87,7 @@ struct Node {
 }
 
 /// The cluster id of all tests.
-const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
+const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
 
 impl Queue {
     /// Starts a cluster under `dir` and waits until every group has a leader.
@@ -122,7 +122,7 @@ impl Queue {
             queue.start_node(node)?;
         }
         for node in 1..=queue.options.replicas {
-            queue.ready(node).await?;
+            queue.wait_until_ready(node).await?;
         }
         Ok(queue)
     }
@@ -131,17 +131,17 @@ impl Queue {
         self.dir.join(format!("pki-{node}"))
     }
 
-    /// The data directory of a node.
-    pub fn data(&self, node: u64) -> PathBuf {
+    /// Returns the data directory of a node.
+    pub fn data_dir(&self, node: u64) -> PathBuf {
         self.dir.join(format!("data-{node}"))
     }
 
-    /// Where a node listens for other queue nodes.
+    /// Returns the address at which a node listens for other queue nodes.
     pub fn peer_address(&self, node: u64) -> &str {
         &self.peers[&node]
     }
 
-    /// Client addresses.
+    /// Returns the addresses at which the queue nodes listen for clients.
     pub fn endpoints(&self) -> Vec<String> {
         self.clients.values().cloned().collect()
     }
@@ -164,7 +164,7 @@ impl Queue {
         self.peers.insert(node, add.peer_address);
         self.clients.insert(node, add.client_address);
         self.start_node(node)?;
-        self.ready(node).await
+        self.wait_until_ready(node).await
     }
 
     /// Starts a stopped node.
@@ -172,9 +172,9 @@ impl Queue {
         let mut first = self.peers.clone();
         first.retain(|node, _| *node <= self.options.replicas);
         let config = Config {
-            dir: self.data(node),
+            dir: self.data_dir(node),
             node,
-            cluster_id: CLUSTER.parse::<ClusterId>()?,
+            cluster_id: CLUSTER_ID.parse::<ClusterId>()?,
             listen_peer: self.peers[&node].parse()?,
             listen_client: self.clients[&node].parse()?,
             advertise_peer: self.peers[&node].clone(),
@@ -208,7 +208,7 @@ impl Queue {
     }
 
     /// Waits until a node knows a leader of every group.
-    pub async fn ready(&mut self, node: u64) -> Result<()> {
+    pub async fn wait_until_ready(&mut self, node: u64) -> Result<()> {
         let running = self.running.get_mut(&node).context("it does not run")?;
         let waited =
             tokio::time::timeout(Duration::from_secs(20), running.ready.wait_for(|r| *r)).await;
@@ -234,7 +234,7 @@ impl Queue {
         // An in-flight call may hold the directory lock briefly after `run` returns. A real process
         // would release it on exit.
         for _ in 0..100 {
-            if queue_node::identity::Lock::acquire(&self.data(node)).is_ok() {
+            if queue_node::identity::Lock::acquire(&self.data_dir(node)).is_ok() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -248,7 +248,7 @@ impl Queue {
         Ok(tokio::time::timeout(Duration::from_secs(20), running.task).await??)
     }
 
-    /// A client with the rights of `role` (`edge`, `delivery`, `admin`).
+    /// Returns a queue client with the certificate of `role` (`edge`, `delivery` or `admin`).
     pub fn client(&self, role: &str) -> Result<QueueClient> {
         Ok(QueueClient::new(self.client_config(role)?))
     }
@@ -270,12 +270,12 @@ impl Queue {
     }
 }
 
-/// An address of this machine that was free a moment ago.
+/// Returns a loopback address with a currently free port.
 pub fn free_address() -> Result<String> {
     Ok(format!("127.0.0.1:{}", free_port()?))
 }
 
-/// A message with one recipient.
+/// Builds an append request for a message with one recipient.
 pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
     let destination = recipient.rsplit('@').next().unwrap_or_default().to_owned();
     let recipients = vec![v1::RecipientFacts {
@@ -320,7 +320,7 @@ pub async fn append(client: &QueueClient, recipient: &str, body: &Bytes) -> (Uli
     )
 }
 
-/// The wall clock in milliseconds.
+/// Returns the wall clock time in milliseconds since the Unix epoch.
 pub fn wall_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// The variable that names the directory with the suites.
-const DIRECTORY: &str = "POSTROAD_TEST_SUITES";
+const DIRECTORY_ENV_VAR: &str = "POSTROAD_TEST_SUITES";
 
 /// Returns the contents of a suite, or `None` if `POSTROAD_TEST_SUITES` is not set. The calling
 /// test then counts as skipped.
@@ -14,14 +14,18 @@ pub fn read(name: &str) -> Option<String> {
     let path = path(name)?;
     match std::fs::read_to_string(&path) {
         Ok(text) => Some(text),
-        Err(error) => panic!("cannot read {}: {error}; check {DIRECTORY}", path.display()),
+        Err(error) => panic!(
+            "cannot read {}: {error}; check {DIRECTORY_ENV_VAR}",
+            path.display()
+        ),
     }
 }
 
 /// Returns the path of a suite, for one that is not text. Otherwise like [`read`].
 pub fn path(name: &str) -> Option<PathBuf> {
-    let Some(directory) = std::env::var_os(DIRECTORY).filter(|value| !value.is_empty()) else {
-        eprintln!("skipped: needs a public test suite; set {DIRECTORY} (tests/README.md)");
+    let Some(directory) = std::env::var_os(DIRECTORY_ENV_VAR).filter(|value| !value.is_empty())
+    else {
+        eprintln!("skipped: needs a public test suite; set {DIRECTORY_ENV_VAR} (tests/README.md)");
         return None;
     };
     Some(Path::new(&directory).join(name))

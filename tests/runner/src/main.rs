@@ -20,13 +20,13 @@ use clap::Parser;
 mod schedule;
 mod test;
 
-use schedule::{CORE, Requirements, Schedule};
+use schedule::{FULL_CORE_PERCENT, Requirements, Schedule};
 use test::{Outcome, Test, Verdict};
 
 /// Upper limit of the default for `--cores`, so that a large machine does not overload its disk.
 const CORES_MAX: usize = 8;
 /// Passing tests that take less are printed only with `--verbose`.
-const SLOW: Duration = Duration::from_secs(5);
+const SLOW_TEST_THRESHOLD: Duration = Duration::from_secs(5);
 
 #[derive(Parser)]
 #[command(about = "Runs the tests that Cargo built")]
@@ -77,7 +77,7 @@ fn main() -> Result<ExitCode> {
     let tests = test::discover(&read(&cli.artifacts)?)?;
     let needs: Vec<Requirements> = tests
         .iter()
-        .map(|test| schedule.needs(&test.name))
+        .map(|test| schedule.requirements_for(&test.name))
         .collect();
     schedule.check_used(&needs).with_context(in_schedule)?;
 
@@ -91,21 +91,22 @@ fn main() -> Result<ExitCode> {
         let reason = cli.reason_to_skip(test, *needs);
         reason.inspect(|reason| summary.skip(reason)).is_none()
     });
-    queue.sort_by_key(|(_, needs)| (needs.alone, needs.rank));
+    queue.sort_by_key(|(_, needs)| (needs.exclusive, needs.rank));
     run_all(&cli, queue, &mut summary)?;
     summary.print(cli.note.as_deref());
     Ok(ExitCode::from(u8::from(!summary.failed.is_empty())))
 }
 
-/// Starts each test in order, as soon as its share of the CPU is free.
+/// Runs the tests in parallel. Each starts, in order, as soon as the CPU capacity that the schedule
+/// assigns to it is free.
 fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summary) -> Result<()> {
     let cores = match cli.cores {
         Some(cores) => cores.get(),
         None => u32::try_from(std::thread::available_parallelism()?.get().min(CORES_MAX))?,
     };
-    let capacity = cores * CORE;
+    let capacity = cores * FULL_CORE_PERCENT;
     let share = |needs: &Requirements| {
-        if needs.alone {
+        if needs.exclusive {
             capacity
         } else {
             needs.cpu.clamp(1, capacity)
@@ -120,7 +121,7 @@ fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summa
                 free -= share(&needs);
                 let finished = finished.clone();
                 scope.spawn(move || {
-                    // The receiver outlives the scope.
+                    // The send cannot fail, because the receiver outlives the thread scope.
                     let _ = finished.send((test, needs, test.run(needs.root, cli.timeout)));
                 });
             } else {
@@ -162,7 +163,7 @@ impl Summary {
         match outcome.verdict {
             Verdict::Passed => {
                 self.passed += 1;
-                if verbose || outcome.elapsed >= SLOW {
+                if verbose || outcome.elapsed >= SLOW_TEST_THRESHOLD {
                     print("ok");
                 }
             }

@@ -4,15 +4,15 @@
 use anyhow::{Context, Result, bail};
 
 /// One core, in the unit of [`Requirements::cpu`].
-pub const CORE: u32 = 100;
+pub const FULL_CORE_PERCENT: u32 = 100;
 
 /// A test's resource requirements and start order.
 #[derive(Clone, Copy, Debug)]
 pub struct Requirements {
-    /// Percent of a core.
+    /// Expected CPU use, in percent of one core.
     pub cpu: u32,
     /// The test must run exclusively.
-    pub alone: bool,
+    pub exclusive: bool,
     pub root: bool,
     /// The test is a benchmark, so `--all` skips it.
     pub measurement: bool,
@@ -41,7 +41,7 @@ impl Schedule {
             };
             for word in words {
                 match word {
-                    "alone" => needs.alone = true,
+                    "alone" => needs.exclusive = true,
                     "root" => needs.root = true,
                     "measurement" => needs.measurement = true,
                     "kubernetes" => needs.kubernetes = true,
@@ -59,7 +59,7 @@ impl Schedule {
     }
 
     /// Returns the requirements of the first rule that matches `test`.
-    pub fn needs(&self, test: &str) -> Requirements {
+    pub fn requirements_for(&self, test: &str) -> Requirements {
         let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
         rule.map_or(Requirements::DEFAULT, |(_, needs)| *needs)
     }
@@ -77,8 +77,8 @@ impl Schedule {
 
 impl Requirements {
     const DEFAULT: Requirements = Requirements {
-        cpu: CORE,
-        alone: false,
+        cpu: FULL_CORE_PERCENT,
+        exclusive: false,
         root: false,
         measurement: false,
         kubernetes: false,

@@ -10,9 +10,9 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, geteuid, waitid};
 use serde_json::Value;
 
 /// A test that cannot run, in whole or in part, prints a line with this prefix and the reason.
-const SKIPPED: &str = "skipped: ";
+const SKIPPED_PREFIX: &str = "skipped: ";
 /// The exit code of timeout(1) when the time ran out.
-const TIMED_OUT: i32 = 124;
+const TIMEOUT_EXIT_CODE: i32 = 124;
 
 /// One test function.
 pub struct Test {
@@ -37,7 +37,7 @@ pub enum Verdict {
 pub struct Outcome {
     pub verdict: Verdict,
     pub elapsed: Duration,
-    /// Includes the processes that the test started and waited for.
+    /// CPU time of the test, including the processes that it started and waited for.
     pub cpu: Duration,
 }
 
@@ -85,7 +85,8 @@ fn list(executable: &str, flags: &[&str]) -> Result<Vec<String>> {
 impl Test {
     /// Runs the test, through sudo if it needs root and this process is not root.
     pub fn run(&self, needs_root: bool, timeout_seconds: u32) -> Result<Outcome> {
-        // With a pipe, a process that the test leaves behind would keep the runner waiting.
+        // Collect the output in a file. With a pipe, a process that the test leaves behind would
+        // keep the runner waiting.
         let log = tempfile::NamedTempFile::new()?;
         let mut command = Command::new("env");
         if needs_root && !geteuid().is_root() {
@@ -109,7 +110,8 @@ impl Test {
             .stdout(log.as_file().try_clone()?)
             .stderr(log.as_file().try_clone()?)
             .spawn()?;
-        // The kernel keeps a process's CPU time until the process is reaped.
+        // Wait for the exit without reaping the process, so that its CPU time can still be read
+        // from `/proc`.
         let pid = Pid::from_child(&child);
         waitid(
             WaitId::Pid(pid),
@@ -122,12 +124,12 @@ impl Test {
         // With one thread, libtest prints `test NAME ... ` before the test's first line.
         let reason = output.lines().find_map(|line| {
             let line = line.split_once(" ... ").map_or(line, |(_, rest)| rest);
-            line.strip_prefix(SKIPPED)
+            line.strip_prefix(SKIPPED_PREFIX)
         });
         let verdict = match (status.code(), reason) {
             (Some(0), None) => Verdict::Passed,
             (Some(0), Some(reason)) => Verdict::Skipped(reason.to_owned()),
-            (Some(TIMED_OUT), _) => {
+            (Some(TIMEOUT_EXIT_CODE), _) => {
                 Verdict::Failed(format!("{output}\ntimed out after {timeout_seconds} s"))
             }
             _ => Verdict::Failed(format!("{output}\n{status}")),
@@ -140,7 +142,8 @@ impl Test {
     }
 }
 
-/// The sum of utime, stime, cutime and cstime in proc_pid_stat(5).
+/// Returns the CPU time of a process and its reaped children: the sum of utime, stime, cutime and
+/// cstime in proc_pid_stat(5).
 fn cpu_time(pid: u32) -> Option<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-/// Answers `--list` as libtest does. The two `meets` tests pass only if they run at the same time,
-/// and `solitary` only if no other test is running.
+/// A shell script that acts as a libtest executable. Its tests `meets_a` and `meets_b` pass only if
+/// they run at the same time, and `solitary` only if no other test is running.
 const EXECUTABLE: &str = r#"#!/bin/sh
 case "$*" in
     --list*--ignored) echo 'slow: test'; exit ;;
@@ -36,7 +36,8 @@ fn run(schedule: &str, arguments: &str) -> (bool, String) {
     fs::write(path("script"), EXECUTABLE).unwrap();
     fs::write(path("artifacts"), artifact.to_string()).unwrap();
     fs::write(path("schedule"), schedule).unwrap();
-    // A file that this process wrote may still be open in a child of another thread (ETXTBSY).
+    // Copy the script with install(1). A file written by this process may still be open in a child
+    // forked by another thread, and executing it would fail with ETXTBSY.
     let mut install = Command::new("install");
     assert!(
         install
@@ -76,7 +77,7 @@ fn a_hung_test_fails() {
 }
 
 #[test]
-fn small_shares_run_together_and_an_exclusive_test_runs_alone() {
+fn light_tests_run_together_and_exclusive_test_runs_alone() {
     let schedule = "p/unit/solitary 10% alone\np/unit/meets 25% # They wait.\n";
     let (success, text) = run(schedule, "meets solitary --cores=1 --timeout=60");
     assert!(success, "{text}");

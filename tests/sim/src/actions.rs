@@ -4,99 +4,120 @@ use bytes::Bytes;
 use leader::ProposalFailure;
 use raft::eraftpb::MessageType;
 use replica::node::{
-    AbortReason, Ack, Action, Committed, Input, Membership, Message, Role, SnapshotAction,
+    AbortReason, AckMode, Action, CommittedEntry, Input, Membership, Message, Role, SnapshotAction,
     SnapshotInput,
 };
 
-use crate::churn::slot_of;
+use crate::churn::replica_index_of;
 use crate::net::Packet;
 use crate::replica::Replica;
-use crate::world::World;
+use crate::world::Simulation;
 
-impl World {
-    pub fn act(&mut self, k: usize, action: Action) -> Result<(), String> {
+impl Simulation {
+    pub fn execute_raft_action(
+        &mut self,
+        replica_idx: usize,
+        action: Action,
+    ) -> Result<(), String> {
         match action {
             Action::Send(messages) => {
                 for message in messages {
                     if let Some((term, candidate)) = vote_in(&message) {
-                        self.model.vote(message.from, term, candidate)?;
+                        self.model.record_vote(message.from, term, candidate)?;
                     }
                     self.net
                         .send(self.now, &mut self.rng, Packet::Raft(message));
                 }
             }
-            Action::Write(task) => self.replicas[k].disk.queue.push_back(task),
+            Action::Write(task) => self.replicas[replica_idx].disk.queue.push_back(task),
             Action::Apply(entries) => {
                 for entry in entries {
-                    let context = context_of(&self.replicas[k], &entry)?;
+                    let context = entry_command(&self.replicas[replica_idx], &entry)?;
                     self.model
                         .check_committed_entry(entry.index, entry.term, &context)?;
-                    self.trace
-                        .fold_all(&[k as u64, entry.index, entry.term, context.len() as u64]);
-                    self.replicas[k].to_apply.push_back(entry);
+                    self.trace.fold_all(&[
+                        replica_idx as u64,
+                        entry.index,
+                        entry.term,
+                        context.len() as u64,
+                    ]);
+                    self.replicas[replica_idx].to_apply.push_back(entry);
                 }
             }
-            Action::Committed { ticket, index, ack } => {
-                let serving = &mut self.replicas[k].serving;
+            Action::CommittedEntry { ticket, index, ack } => {
+                let serving = &mut self.replicas[replica_idx].serving;
                 let Some(context) = serving.tickets.remove(&ticket) else {
                     return Err(format!("ticket {ticket} is answered twice"));
                 };
                 serving.by_index.insert(index, ticket);
-                self.check_durable(k, index, &context)?;
-                if ack == Ack::Commit {
-                    self.answer_at_commit(k, ticket);
+                self.check_durable(replica_idx, index, &context)?;
+                if ack == AckMode::Commit {
+                    self.answer_at_commit(replica_idx, ticket);
                 }
             }
-            Action::Unknown { ticket } => self.fail_proposal(k, ticket, ProposalFailure::Unknown),
+            Action::Unknown { ticket } => {
+                self.fail_proposal(replica_idx, ticket, ProposalFailure::Unknown)
+            }
             Action::Refused {
                 ticket,
                 reason: why,
-            } => self.fail_proposal(k, ticket, why.into()),
+            } => self.fail_proposal(replica_idx, ticket, why.into()),
             Action::Role { role, term, .. } => {
-                self.note(|| format!("replica {} is {role:?} in term {term}", k + 1));
-                self.trace.fold_all(&[k as u64, role as u64, term]);
+                self.log_trace(|| {
+                    format!("replica {} is {role:?} in term {term}", replica_idx + 1)
+                });
+                self.trace
+                    .fold_all(&[replica_idx as u64, role as u64, term]);
                 if role == Role::Leader {
-                    let peer = self.replicas[k].peer;
-                    self.model.leader(term, peer)?;
-                    let group = self.replicas[k].group.as_ref();
+                    let peer = self.replicas[replica_idx].peer;
+                    self.model.record_leader(term, peer)?;
+                    let group = self.replicas[replica_idx].group.as_ref();
                     let last = group.map_or(0, |group| group.status().last);
                     self.model.check_leader_completeness(peer, term, last)?;
                 }
-                self.change_role(k, role == Role::Leader, term);
+                self.change_role(replica_idx, role == Role::Leader, term);
             }
-            Action::Fetch { id, entries } => self.replicas[k].fetching.push_back((id, entries)),
-            Action::ConfChanged { index, members } => self.members_changed(k, index, &members)?,
+            Action::Fetch { id, entries } => {
+                self.replicas[replica_idx].fetching.push_back((id, entries))
+            }
+            Action::ConfChanged { index, members } => {
+                self.members_changed(replica_idx, index, &members)?
+            }
             // Snapshots are only needed in runs that truncate the log past their followers.
             Action::Snapshot(SnapshotAction::Make { to }) if self.churn.is_none() => {
-                let input = SnapshotInput::Made { to, made: None };
-                self.input(k, Input::Snapshot(input))?;
+                let input = SnapshotInput::Made { to, snapshot: None };
+                self.send_raft_input(replica_idx, Input::Snapshot(input))?;
             }
-            Action::Snapshot(action) => self.snapshot(k, action)?,
-            Action::Truncated { first } => self.truncate_log(k, first)?,
-            // The process exits and Kubernetes restarts it.
+            Action::Snapshot(action) => self.handle_snapshot_action(replica_idx, action)?,
+            Action::Truncated { first } => self.truncate_log(replica_idx, first)?,
+            // The replica aborts on a hung disk. Simulate the process exiting and Kubernetes
+            // restarting it.
             Action::Abort {
                 reason: AbortReason::DiskHung { .. },
             } if self.faults.hang_disk > 0 => {
-                let until = self.replicas[k].hung_until.max(self.now) + 1;
-                self.kill(k, until, false, false);
+                let until = self.replicas[replica_idx].hung_until.max(self.now) + 1;
+                self.kill(replica_idx, until, false, false);
             }
-            Action::Abort { reason } => return Err(format!("replica {} stops: {reason}", k + 1)),
+            Action::Abort { reason } => {
+                return Err(format!("replica {} stops: {reason}", replica_idx + 1));
+            }
         }
         Ok(())
     }
 
-    /// Checks that an entry is on a majority of disks when it is acknowledged. This finds in fifty
-    /// steps bugs that a lost-message check needs thousands for.
-    fn check_durable(&self, k: usize, index: u64, context: &Bytes) -> Result<(), String> {
+    /// Checks that an entry is on a majority of disks when it is acknowledged. This check finds
+    /// durability bugs in about fifty simulation steps, where waiting for a lost message takes
+    /// thousands.
+    fn check_durable(&self, replica_idx: usize, index: u64, context: &Bytes) -> Result<(), String> {
         let holds = |peer: &&u64| {
-            let replica = &self.replicas[slot_of(**peer)];
+            let replica = &self.replicas[replica_index_of(**peer)];
             let stored = replica.disk.get(index);
             let has = stored.map_or(replica.disk.covers(index), |stored| {
                 stored.context == *context
             });
             replica.peer == **peer && has
         };
-        let Some(group) = self.replicas[k].group.as_ref() else {
+        let Some(group) = self.replicas[replica_idx].group.as_ref() else {
             return Ok(());
         };
         let missing_quorum = |members: &Membership| {
@@ -113,7 +134,7 @@ impl World {
         };
         // The entry may have committed just before a membership change that the group has emitted
         // but that is not processed yet.
-        let replica = &self.replicas[k];
+        let replica = &self.replicas[replica_idx];
         match missing_quorum(replica.latest_members.as_ref().unwrap_or(&replica.members)) {
             None => Ok(()),
             Some(_) => Err(error),
@@ -122,7 +143,7 @@ impl World {
 }
 
 /// Returns an entry's command, from the cache or from disk.
-pub fn context_of(replica: &Replica, entry: &Committed) -> Result<Bytes, String> {
+pub fn entry_command(replica: &Replica, entry: &CommittedEntry) -> Result<Bytes, String> {
     if let Some(context) = &entry.context {
         return Ok(context.clone());
     }

@@ -10,27 +10,27 @@ use queue::{LeaseSessionId, LeaseToken, Verdict};
 use crate::duplicates::DuplicateCause;
 use crate::recipients::recipient_id;
 use crate::serve::SHARD;
-use crate::world::World;
+use crate::world::Simulation;
 
-/// Maximum steps that a slow host takes to reply: twice the lease session TTL.
-const SLOW_HOST_MAX: u64 = 600;
+/// Maximum simulation steps that a slow next hop takes to reply: twice the lease session TTL.
+const SLOW_HOST_STEPS_MAX: u64 = 600;
 /// One in this many transactions loses its connection before the final dot.
-const LOST_CONNECTIONS: u64 = 30;
+const LOST_CONNECTION_ONE_IN: u64 = 30;
 /// Number of hosts per next hop.
 const HOSTS: u32 = 2;
 
 /// A delivery attempt for a leased queue item that has no final results yet.
 #[derive(Clone)]
 pub struct Attempt {
-    /// The step at which the attempt continues.
-    next: u64,
+    /// The simulation step at which the attempt continues.
+    next_step: u64,
     phase: AttemptPhase,
-    /// Recipients without a result.
-    open: Vec<u32>,
-    /// Final results of the other recipients.
+    /// Numbers of the recipients that have no final result yet.
+    pending: Vec<u32>,
+    /// Results of the recipients whose outcome is final.
     decided: Vec<v1::RecipientResult>,
     /// Number of hosts left to try.
-    hosts: u32,
+    hosts_left: u32,
     /// Token and session of the lease grant under which a final dot was last sent.
     grant: Option<(u64, u64)>,
 }
@@ -42,13 +42,16 @@ enum AttemptPhase {
     /// Sending, before the final dot.
     Sends,
     /// The final dot is sent; waiting for the reply.
-    PastDot,
+    AwaitingReply,
 }
 
 impl Attempt {
     /// Builds a settle request from the final results, using `result` for each pending recipient.
-    fn results(&self, mut result: impl FnMut(u32) -> v1::RecipientResult) -> v1::SettleRequest {
-        let open = self.open.iter().map(|number| result(*number));
+    fn settle_request(
+        &self,
+        mut result: impl FnMut(u32) -> v1::RecipientResult,
+    ) -> v1::SettleRequest {
+        let open = self.pending.iter().map(|number| result(*number));
         let mut results: Vec<_> = self.decided.iter().cloned().chain(open).collect();
         results.sort_by_key(|result| result.recipient);
         v1::SettleRequest {
@@ -58,14 +61,15 @@ impl Attempt {
         }
     }
 
-    /// Keeps the recipients that match `open` pending, and makes the other results final.
-    fn keep(
+    /// Keeps the recipients whose result matches the predicate pending, and records the remaining
+    /// results as final.
+    fn partition_results(
         &mut self,
         results: &[v1::RecipientResult],
         open: impl Fn(&v1::RecipientResult) -> bool,
     ) {
         let numbers = results.iter().filter(|result| open(result));
-        self.open = numbers.map(|result| result.recipient).collect();
+        self.pending = numbers.map(|result| result.recipient).collect();
         let decided = results.iter().filter(|result| !open(result));
         self.decided = decided.cloned().collect();
     }
@@ -77,57 +81,63 @@ impl Attempt {
     }
 }
 
-impl World {
+impl Simulation {
     /// Starts an attempt for a newly leased item.
-    pub fn start_attempt(&mut self, d: usize, handout: &v1::Handout) {
+    pub fn start_attempt(&mut self, node_idx: usize, handout: &v1::Handout) {
         let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
             return;
         };
         let token = LeaseToken(handout.token);
-        if self.model.promises.is_settled(id(item), token) {
+        if self.model.committed_facts.is_settled(id(item), token) {
             self.failure = Some(format!(
-                "delivery node {d} begins anew with {item:?}, which was settled under {token:?}"
+                "delivery node {node_idx} begins anew with {item:?}, which was settled under {token:?}"
             ));
         }
-        let node = &mut self.deliveries[d];
+        let node = &mut self.delivery_nodes[node_idx];
         let leaving = node.leases.is_leaving();
         if let Admission::Released(release) = outcomes::admit(node, item, leaving) {
             if let Some(release) = release {
-                self.push_settle(d, release);
+                self.push_settle(node_idx, release);
             }
             return;
         }
         let recipients = handout.recipients.iter();
         let attempt = Attempt {
-            next: self.next_step_at(12),
+            next_step: self.next_step_at(12),
             phase: AttemptPhase::Waits,
-            open: recipients.map(|recipient| recipient.recipient).collect(),
+            pending: recipients.map(|recipient| recipient.recipient).collect(),
             decided: Vec::new(),
-            hosts: HOSTS,
+            hosts_left: HOSTS,
             grant: None,
         };
-        if self.deliveries[d].attempts.insert(item, attempt).is_some() {
-            self.failure = Some(format!("delivery node {d} begins {item:?} twice at once"));
+        if self.delivery_nodes[node_idx]
+            .attempts
+            .insert(item, attempt)
+            .is_some()
+        {
+            self.failure = Some(format!(
+                "delivery node {node_idx} begins {item:?} twice at once"
+            ));
         }
     }
 
-    pub fn attempt(&mut self, d: usize) -> Result<(), String> {
-        let attempts = self.deliveries[d].attempts.iter();
-        let due = attempts.filter(|(_, attempt)| attempt.next <= self.now);
+    pub fn advance_attempts(&mut self, node_idx: usize) -> Result<(), String> {
+        let attempts = self.delivery_nodes[node_idx].attempts.iter();
+        let due = attempts.filter(|(_, attempt)| attempt.next_step <= self.now);
         let due: Vec<_> = due.map(|(item, _)| *item).collect();
         for item in due {
-            let Some(mut attempt) = self.deliveries[d].attempts.remove(&item) else {
+            let Some(mut attempt) = self.delivery_nodes[node_idx].attempts.remove(&item) else {
                 continue;
             };
             let next = match attempt.phase {
-                AttemptPhase::Waits => self.begin_attempt(d, item),
-                AttemptPhase::Sends => self.send(d, item, &mut attempt)?,
-                AttemptPhase::PastDot => self.reply(d, item, &mut attempt)?,
+                AttemptPhase::Waits => self.begin_attempt(node_idx, item),
+                AttemptPhase::Sends => self.send(node_idx, item, &mut attempt)?,
+                AttemptPhase::AwaitingReply => self.reply(node_idx, item, &mut attempt)?,
             };
             if let Some(at) = next {
-                attempt.next = 1 + self.next_step_at(20);
+                attempt.next_step = 1 + self.next_step_at(20);
                 attempt.phase = at;
-                self.deliveries[d].attempts.insert(item, attempt);
+                self.delivery_nodes[node_idx].attempts.insert(item, attempt);
             }
         }
         Ok(())
@@ -138,17 +148,17 @@ impl World {
         let slow = !self.faults_stopped && self.rng.chance(self.faults.slow_host);
         self.now
             + match slow {
-                true => self.rng.within(50, SLOW_HOST_MAX),
+                true => self.rng.within(50, SLOW_HOST_STEPS_MAX),
                 false => self.rng.below(usual),
             }
     }
 
-    fn begin_attempt(&mut self, d: usize, item: ItemId) -> Option<AttemptPhase> {
-        let now = self.delivery_now(d);
-        match self.deliveries[d].leased.begin(item, now) {
+    fn begin_attempt(&mut self, node_idx: usize, item: ItemId) -> Option<AttemptPhase> {
+        let now = self.delivery_now(node_idx);
+        match self.delivery_nodes[node_idx].leased.begin(item, now) {
             Ok(()) => Some(AttemptPhase::Sends),
             Err(stop) => {
-                self.give_up_item(d, item, stop);
+                self.give_up_item(node_idx, item, stop);
                 None
             }
         }
@@ -157,33 +167,33 @@ impl World {
     /// Sends the content and final dot, or simulates a lost connection.
     fn send(
         &mut self,
-        d: usize,
+        node_idx: usize,
         item: ItemId,
         attempt: &mut Attempt,
     ) -> Result<Option<AttemptPhase>, String> {
         let later = |number| result(number, Verdict::Deferred);
-        if self.rng.one_in(LOST_CONNECTIONS) {
+        if self.rng.one_in(LOST_CONNECTION_ONE_IN) {
             let ended = match self.rng.one_in(4) {
                 true => TransactionEnd::Aborted,
                 false => TransactionEnd::Lost,
             };
-            let results = attempt.results(later);
-            return self.after_transaction(d, item, attempt, ended, results);
+            let results = attempt.settle_request(later);
+            return self.after_transaction(node_idx, item, attempt, ended, results);
         }
-        let now = self.delivery_now(d);
-        let if_lost = attempt.results(|number| v1::RecipientResult {
+        let now = self.delivery_now(node_idx);
+        let if_lost = attempt.settle_request(|number| v1::RecipientResult {
             ambiguous: true,
             ..later(number)
         });
         let if_lost = with_item(item, if_lost);
-        let node = &mut self.deliveries[d];
-        let (token, session) = match outcomes::pass_dot(node, item, if_lost, now) {
+        let node = &mut self.delivery_nodes[node_idx];
+        let (token, session) = match outcomes::prepare_final_dot(node, item, if_lost, now) {
             Ok(grant) => grant,
             Err(FinalDotError::Journal(error)) => return Err(error.to_string()),
             Err(FinalDotError::Stop(stop)) => {
-                let results = attempt.results(later);
+                let results = attempt.settle_request(later);
                 return self.after_transaction(
-                    d,
+                    node_idx,
                     item,
                     attempt,
                     TransactionEnd::Stopped(stop),
@@ -193,15 +203,17 @@ impl World {
         };
         if node.revoked_grants.contains(&(item, token)) {
             return Err(format!(
-                "{item:?} is sent under {token}, and delivery node {d} heard that it is taken back"
+                "{item:?} is sent under {token}, and delivery node {node_idx} heard that it is taken back"
             ));
         }
-        self.note(|| format!("delivery node {d} sends {item:?} under {token} of {session}"));
+        self.log_trace(|| {
+            format!("delivery node {node_idx} sends {item:?} under {token} of {session}")
+        });
         self.update_grant(item, attempt, (token, session));
         let session = LeaseSessionId(session);
         self.model
             .check_final_dot(id(item), session, LeaseToken(token))?;
-        Ok(Some(AttemptPhase::PastDot))
+        Ok(Some(AttemptPhase::AwaitingReply))
     }
 
     /// Updates the model if the item's lease grant has changed since the last final dot.
@@ -217,13 +229,13 @@ impl World {
     /// Simulates the next hop's reply for each recipient.
     fn reply(
         &mut self,
-        d: usize,
+        node_idx: usize,
         item: ItemId,
         attempt: &mut Attempt,
     ) -> Result<Option<AttemptPhase>, String> {
-        if !self.deliveries[d].journal.contains_item(item) {
+        if !self.delivery_nodes[node_idx].journal.contains_item(item) {
             return Err(format!(
-                "{item:?} is past its dot, and the journal of delivery node {d} does not know it"
+                "{item:?} is past its dot, and the journal of delivery node {node_idx} does not know it"
             ));
         }
         let defers = !self.faults_stopped && self.rng.chance(self.faults.defer);
@@ -234,7 +246,7 @@ impl World {
         };
         let passed = self.rng.one_in(2);
         let mut replies = Vec::new();
-        for number in attempt.open.clone() {
+        for number in attempt.pending.clone() {
             let verdict = match self.rng.below(if self.faults_stopped { 1 } else { 10 }) {
                 _ if defers || replies.len() >= at_once => Verdict::Deferred,
                 8 => Verdict::Deferred,
@@ -248,7 +260,7 @@ impl World {
                     (LeaseSessionId(session), LeaseToken(token)),
                 );
                 let deliveries = &mut self.model.deliveries;
-                deliveries.accepted(recipient, grant, None, passed)?;
+                deliveries.record_acceptance(recipient, grant, None, passed)?;
             }
             replies.push(v1::RecipientResult {
                 dsn_passed: delivered && passed,
@@ -259,83 +271,92 @@ impl World {
             .iter()
             .any(|replies| replies.verdict() == v1::Verdict::Delivered);
         let more = taken && !defers && replies.len() > at_once;
-        let first = attempt.open.clone();
-        let results = attempt.results(|number| {
+        let first = attempt.pending.clone();
+        let results = attempt.settle_request(|number| {
             let at = first.iter().position(|open| *open == number);
             replies[at.unwrap_or_default()].clone()
         });
         let too_many: Vec<u32> = first.into_iter().skip(at_once).collect();
-        attempt.keep(&results.results, |result| match more {
+        attempt.partition_results(&results.results, |result| match more {
             true => too_many.contains(&result.recipient),
             false => lease::transaction::is_retryable_on_next_host(result),
         });
-        self.after_transaction(d, item, attempt, TransactionEnd::Answered { more }, results)
+        self.after_transaction(
+            node_idx,
+            item,
+            attempt,
+            TransactionEnd::Answered {
+                has_more_recipients: more,
+            },
+            results,
+        )
     }
 
     /// Chooses the next step after a transaction, using the production rules.
     fn after_transaction(
         &mut self,
-        d: usize,
+        node_idx: usize,
         item: ItemId,
         attempt: &mut Attempt,
         ended: TransactionEnd,
         results: v1::SettleRequest,
     ) -> Result<Option<AttemptPhase>, String> {
-        let (now, results) = (self.delivery_now(d), with_item(item, results));
-        let node = &mut self.deliveries[d];
+        let (now, results) = (self.delivery_now(node_idx), with_item(item, results));
+        let node = &mut self.delivery_nodes[node_idx];
         let request = || results.clone();
         match outcomes::after_transaction(node, item, ended, &results.results, request, now) {
             NextStep::Release(stop) => {
-                self.give_up_item(d, item, stop);
+                self.give_up_item(node_idx, item, stop);
                 return Ok(None);
             }
             NextStep::Reconnect => return Ok(Some(AttemptPhase::Waits)),
             NextStep::NextTransaction => return Ok(Some(AttemptPhase::Sends)),
-            NextStep::TryNextHost if attempt.hosts > 1 => {
-                attempt.hosts -= 1;
+            NextStep::TryNextHost if attempt.hosts_left > 1 => {
+                attempt.hosts_left -= 1;
                 if let Err(stop) = outcomes::begin_next_host(node, item, now) {
-                    self.give_up_item(d, item, stop);
+                    self.give_up_item(node_idx, item, stop);
                     return Ok(None);
                 }
                 return Ok(Some(AttemptPhase::Sends));
             }
             NextStep::TryNextHost | NextStep::Settle => {}
         }
-        if let Some(request) = outcomes::finish(node, item, results) {
+        if let Some(request) = outcomes::finish_attempt(node, item, results) {
             self.update_grant(item, attempt, (request.token, request.session));
-            self.push_settle(d, request);
+            self.push_settle(node_idx, request);
         }
         Ok(None)
     }
 
     /// Drops a node's connections and returns the aborted attempts. Items past the final dot may
     /// have been accepted without the node knowing.
-    pub fn cut_connections(&mut self, d: usize) -> Result<Vec<(ItemId, Attempt)>, String> {
-        let attempts = std::mem::take(&mut self.deliveries[d].attempts);
+    pub fn cut_connections(&mut self, node_idx: usize) -> Result<Vec<(ItemId, Attempt)>, String> {
+        let attempts = std::mem::take(&mut self.delivery_nodes[node_idx].attempts);
         for (item, attempt) in &attempts {
             let Some((token, session)) = attempt
                 .grant
-                .filter(|_| matches!(attempt.phase, AttemptPhase::PastDot))
+                .filter(|_| matches!(attempt.phase, AttemptPhase::AwaitingReply))
             else {
                 continue;
             };
-            for number in &attempt.open {
+            for number in &attempt.pending {
                 if self.rng.one_in(2) {
-                    let (recipient, excuse) = (
+                    let (recipient, duplicate_cause) = (
                         recipient_id(id(*item), *number),
-                        Some(DuplicateCause::DiedPastDot),
+                        Some(DuplicateCause::DiedAfterFinalDot),
                     );
                     let grant = (LeaseSessionId(session), LeaseToken(token));
                     let deliveries = &mut self.model.deliveries;
-                    deliveries.accepted(recipient, grant, excuse, false)?;
+                    deliveries.record_acceptance(recipient, grant, duplicate_cause, false)?;
                 }
             }
         }
         Ok(attempts.into_iter().collect())
     }
 
-    /// Tells the model if a power failure erased successful results from the journal.
-    pub fn lose_results(
+    /// Tells the reference model if a power failure erased successful delivery results from the
+    /// delivery node's journal. `left` is the journal content that survived.
+    pub fn record_lost_results(
         &mut self,
         (item, token): (ItemId, u64),
         results: &[v1::RecipientResult],
@@ -356,29 +377,29 @@ impl World {
         }
     }
 
-    fn give_up_item(&mut self, d: usize, item: ItemId, stop: StopReason) {
-        let release = outcomes::give_up(&mut self.deliveries[d], item, stop);
+    fn give_up_item(&mut self, node_idx: usize, item: ItemId, stop: StopReason) {
+        let release = outcomes::abandon_attempt(&mut self.delivery_nodes[node_idx], item, stop);
         if let Some(release) = release {
-            self.push_settle(d, release);
+            self.push_settle(node_idx, release);
         }
     }
 
     /// Shuts a node down gracefully, and checks that it releases no item that may have been sent.
-    pub fn leave(&mut self, d: usize) -> Result<(), String> {
-        self.deliveries[d].leases.leave();
-        self.cut_connections(d)?;
-        let last = outcomes::leave(&mut self.deliveries[d]);
+    pub fn shut_down_delivery_node(&mut self, node_idx: usize) -> Result<(), String> {
+        self.delivery_nodes[node_idx].leases.start_draining();
+        self.cut_connections(node_idx)?;
+        let last = outcomes::prepare_shutdown(&mut self.delivery_nodes[node_idx]);
         for release in last.releases {
-            self.push_settle(d, release);
+            self.push_settle(node_idx, release);
         }
         for request in last.in_doubt {
             if request.release {
                 let item = ItemId::from_wire(request.item.as_ref());
                 return Err(format!(
-                    "delivery node {d} leaves and hands {item:?} back, which is past its final dot"
+                    "delivery node {node_idx} leaves and hands {item:?} back, which is past its final dot"
                 ));
             }
-            self.push_settle(d, request);
+            self.push_settle(node_idx, request);
         }
         Ok(())
     }

@@ -1,14 +1,14 @@
 //! Tracks which message bodies are live, from the effects of applied entries.
 
 use queue::Effect;
-use replica::node::Committed;
+use replica::node::CommittedEntry;
 
 use crate::replica::{LiveEntry, Replica};
 
 /// Updates the replica's map of log entries with live bodies and their locations.
-pub fn count_bodies(
+pub fn update_live_bodies(
     replica: &mut Replica,
-    entry: &Committed,
+    entry: &CommittedEntry,
     effects: &[Effect],
 ) -> Result<(), String> {
     for effect in effects {
@@ -17,11 +17,11 @@ pub fn count_bodies(
                 let Some(at) = entry.location else {
                     return Err(format!("entry {} is applied and lies nowhere", entry.index));
                 };
-                let place = replica.live.entry(extent.index);
+                let place = replica.live_entries.entry(extent.index);
                 place.or_insert(LiveEntry { live_bytes: 0, at }).live_bytes += extent.length;
             }
             Effect::BodyDropped(extent) => {
-                let place = replica.live.get_mut(&extent.index);
+                let place = replica.live_entries.get_mut(&extent.index);
                 let left = place.map(|place| {
                     place.live_bytes = place.live_bytes.saturating_sub(extent.length);
                     place.live_bytes
@@ -30,7 +30,7 @@ pub fn count_bodies(
                     None => {
                         return Err(format!("a body in entry {} dies twice", extent.index));
                     }
-                    Some(0) => drop(replica.live.remove(&extent.index)),
+                    Some(0) => drop(replica.live_entries.remove(&extent.index)),
                     Some(_) => {}
                 }
             }

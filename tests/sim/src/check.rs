@@ -27,17 +27,17 @@ pub struct PreApplyState {
 
 impl Model {
     /// Captures the relevant state before an entry is applied.
-    pub(crate) fn capture_before(&mut self, facts: &LogEntry) -> Result<PreApplyState, String> {
-        if facts.time.0 > self.latest_clock {
+    pub(crate) fn capture_before(&mut self, entry: &LogEntry) -> Result<PreApplyState, String> {
+        if entry.time.0 > self.latest_clock {
             return Err(format!(
                 "an entry has cluster time {}, and no clock is past {}",
-                facts.time.0, self.latest_clock
+                entry.time.0, self.latest_clock
             ));
         }
-        let time = self.rows.shard().time.max(facts.time);
+        let time = self.rows.shard().time.max(entry.time);
         let (mut ids, mut expires, mut creates) = (Vec::new(), None, None);
         let mut held = Vec::new();
-        match &facts.command {
+        match &entry.command {
             Command::Append(append) => {
                 let id = append.facts.message;
                 creates = Some(id).filter(|id| !self.created.contains(id));
@@ -79,7 +79,7 @@ impl Model {
     pub(crate) fn check_entry(
         &mut self,
         index: u64,
-        facts: &LogEntry,
+        entry: &LogEntry,
         effects: &[Effect],
         before: &PreApplyState,
     ) -> Result<(), String> {
@@ -88,8 +88,8 @@ impl Model {
                 self.check_grant(index, *item, *token, before)?;
             }
         }
-        self.check_held_items(facts, effects, before)?;
-        match &facts.command {
+        self.check_held_items(entry, effects, before)?;
+        match &entry.command {
             // Skip items settled more than once in this entry, because later settles see the
             // earlier ones' changes.
             Command::Settle(items) => items
@@ -123,7 +123,7 @@ impl Model {
     ) -> Result<(), String> {
         let row = before.items.iter().find(|(id, _)| *id == item);
         match row.map(|(_, row)| row.as_ref().map(|row| row.state.clone())) {
-            // Fast path: granted in the entry that creates the item.
+            // Valid without an earlier row: the item is leased in the same entry that creates it.
             None if before.creates == Some(item.message) && !before.held.contains(&item) => {}
             Some(Some(ItemState::Waiting { due })) if due <= before.time => {}
             Some(Some(ItemState::Waiting { due })) => {
@@ -145,7 +145,7 @@ impl Model {
     /// administrator acts or a late success arrives.
     fn check_held_items(
         &mut self,
-        facts: &LogEntry,
+        entry: &LogEntry,
         effects: &[Effect],
         before: &PreApplyState,
     ) -> Result<(), String> {
@@ -157,19 +157,20 @@ impl Model {
         {
             return Err(format!("{item:?} is to begin held, and is not"));
         }
-        let by_person = matches!(facts.command, Command::Admin(_) | Command::Settle(_));
+        let by_person = matches!(entry.command, Command::Admin(_) | Command::Settle(_));
         let mut released = self.held.difference(&held);
         if let Some(item) = released.next().filter(|_| !by_person) {
             return Err(format!(
                 "{item:?} was held, and {:?} released it",
-                facts.command
+                entry.command
             ));
         }
         self.held = held;
         Ok(())
     }
 
-    /// Checks that a settle without a success takes effect only under the current lease grant.
+    /// Checks that a delivery result (settle) without a successful recipient takes effect only
+    /// under the item's current lease grant.
     fn check_settle(
         &mut self,
         settle: &SettleItem,

@@ -13,40 +13,42 @@ use queue::control::log_group;
 use queue::control::{
     Cluster, ControlCommand, ControlEffect, ControlState, NodeRow, Placement, node_of, peer_id,
 };
-use replica::node::{GroupStatus, Input, Membership, Plan, Role};
+use replica::node::{GroupStatus, Input, Membership, MembershipPlan, Role};
 
 use crate::net::Packet;
 use crate::replica::FlushedState;
 use crate::rng::Rng;
-use crate::world::{TICK_STEP_MS, World};
+use crate::world::{Simulation, TICK_STEP_MS};
 
 /// The simulated Raft group: the first shard. The control group is assumed to always match its
 /// placement.
 pub const GROUP: u32 = 1;
 /// Maximum number of nodes in a run. IDs are never reused.
-pub const NODES: u64 = 9;
-/// Initial replication factor.
-const FACTOR: u32 = 3;
+pub const NODES_MAX: u64 = 9;
+/// Initial replication factor of the simulated shard.
+const INITIAL_REPLICATION_FACTOR: u32 = 3;
 /// Maximum replication factor.
-pub const FACTOR_MAX: u32 = 5;
-/// Steps between placement reconciliations (200 ms).
+pub const REPLICATION_FACTOR_MAX: u32 = 5;
+/// Simulation steps between reconciliations of replica placement (200 ms).
 const RECONCILE_STEPS: u64 = 12;
-/// Steps between broadcasts of placement orders (500 ms).
-const ROUND_STEPS: u64 = 30;
+/// Simulation steps between broadcasts of the desired replica placement to all nodes (500 ms).
+const BROADCAST_STEPS: u64 = 30;
 /// Number of past broadcasts that a stale leader may replay.
 const RECENT_ORDERS_MAX: usize = 24;
 
-/// Returns the replica index for a peer ID. Without churn, the peer IDs are 1, 2, 3.
-pub fn slot_of(peer: u64) -> usize {
+/// Returns the index into the simulation's replica list for a Raft peer ID. Without membership
+/// changes, the peer IDs are 1, 2, 3.
+pub fn replica_index_of(peer: u64) -> usize {
     match node_of(peer) {
         0 => peer as usize - 1,
         node => node as usize - 1,
     }
 }
 
-/// A placement order in flight.
+/// An in-flight placement order: the control group leader's message that tells a node which
+/// replicas to host.
 #[derive(Clone)]
-pub struct Order {
+pub struct PlacementOrder {
     pub request: Arc<v1::SteerRequest>,
     /// The recipient's process generation. A restarted process does not receive the order.
     pub process: u64,
@@ -59,7 +61,7 @@ pub struct Churn {
     pub(super) term: u64,
     /// Recently broadcast orders.
     recent_orders: Vec<Arc<v1::SteerRequest>>,
-    /// Random source for churn, separate from the rest of the simulation.
+    /// Random source for node additions and removals, separate from the rest of the simulation.
     pub(super) rng: Rng,
     /// Separate random source for replication factor changes, so that they do not perturb other
     /// runs.
@@ -76,7 +78,7 @@ impl Churn {
         let cluster = Cluster {
             id: [7; 16],
             shards: 1,
-            replication_factor: FACTOR,
+            replication_factor: INITIAL_REPLICATION_FACTOR,
         };
         state.apply(&ControlCommand::CreateCluster {
             cluster,
@@ -93,7 +95,7 @@ impl Churn {
             recent_orders: Vec::new(),
             rng: Rng::new(seed ^ 0x6368_7572_6E00_0000),
             factor_rng: Rng::new(seed ^ 0x636F_7069_6573_0000),
-            min_voters: FACTOR,
+            min_voters: INITIAL_REPLICATION_FACTOR,
             moves: 0,
         }
     }
@@ -116,17 +118,19 @@ impl Churn {
     }
 
     /// Returns the desired replication factor.
-    pub(super) fn factor(&self) -> u32 {
+    pub(super) fn replication_factor(&self) -> u32 {
         self.state
             .cluster
-            .map_or(FACTOR, |cluster| cluster.replication_factor)
+            .map_or(INITIAL_REPLICATION_FACTOR, |cluster| {
+                cluster.replication_factor
+            })
     }
 
     /// Returns whether placement has converged, according to both the plan and the group's leader.
     pub fn is_settled(&self) -> bool {
         let groups = self.state.groups.iter();
         let mut settled = groups.map(|(id, placement)| self.controller.is_settled(*id, placement));
-        let (_, steps) = self.state.map().desired();
+        let (_, steps) = self.state.placement_map().desired();
         settled.all(|settled| settled) && steps == 0 && self.state.leaving.is_empty()
     }
 }
@@ -141,9 +145,9 @@ pub(super) fn row(node: u64) -> NodeRow {
     }
 }
 
-impl World {
+impl Simulation {
     /// Runs one step of the control group's leader.
-    pub fn churn(&mut self) -> Result<(), String> {
+    pub fn step_control_group(&mut self) -> Result<(), String> {
         let Some(mut churn) = self.churn.take() else {
             return Ok(());
         };
@@ -154,7 +158,7 @@ impl World {
         if self.now.is_multiple_of(RECONCILE_STEPS) {
             self.reconcile_placement(&mut churn, now);
         }
-        if self.now.is_multiple_of(ROUND_STEPS) {
+        if self.now.is_multiple_of(BROADCAST_STEPS) {
             self.broadcast_orders(&mut churn, now);
         }
         self.churn = Some(churn);
@@ -173,12 +177,12 @@ impl World {
     fn reconcile_placement(&mut self, churn: &mut Churn, now: Instant) {
         churn.controller.update_settled(&churn.state, now);
         if churn.is_settled() {
-            churn.min_voters = churn.factor();
+            churn.min_voters = churn.replication_factor();
         }
         let wall_ms = self.global_wall_ms();
         let moves = churn
             .controller
-            .moves(&churn.state, &|_| false, now, wall_ms);
+            .next_commands(&churn.state, &|_| false, now, wall_ms);
         for (_, command) in moves {
             if self.planted.reuse_peers {
                 churn.state.placement_counts.clear();
@@ -186,7 +190,7 @@ impl World {
             let effects = churn.state.apply(&command);
             if effects.contains(&ControlEffect::Placed { group: GROUP }) {
                 churn.moves += 1;
-                self.note(|| format!("placed: {:?}", churn.placement()));
+                self.log_trace(|| format!("placed: {:?}", churn.placement()));
             }
         }
     }
@@ -214,8 +218,8 @@ impl World {
 
     fn send_order(&mut self, node: u64, request: Arc<v1::SteerRequest>, late: u64) {
         let to = node as usize - 1;
-        let process = self.replicas[to].process;
-        let order = Order { request, process };
+        let process = self.replicas[to].process_generation;
+        let order = PlacementOrder { request, process };
         let packet = Packet::Order { to, order };
         match late {
             0 => self.net.send(self.now, &mut self.rng, packet),
@@ -224,30 +228,37 @@ impl World {
     }
 
     /// Delivers a placement order to a node.
-    pub fn handle_order(&mut self, k: usize, order: Order) -> Result<(), String> {
-        let replica = &mut self.replicas[k];
+    pub fn handle_order(
+        &mut self,
+        replica_idx: usize,
+        order: PlacementOrder,
+    ) -> Result<(), String> {
+        let replica = &mut self.replicas[replica_idx];
         let request = &order.request;
         let down = replica.dead || self.now < replica.down_until;
-        if down || replica.process != order.process || request.term < replica.steer_term {
+        if down
+            || replica.process_generation != order.process
+            || request.term < replica.control_term
+        {
             return Ok(());
         }
-        replica.steer_term = request.term;
-        let own = k as u64 + 1;
+        replica.control_term = request.term;
+        let own = replica_idx as u64 + 1;
         if !request.nodes.iter().any(|row| row.node == own) {
             if own <= request.highest_node {
                 // The node was removed, so its process exits for good.
-                self.note(|| format!("node {own} hears that it is gone"));
-                self.kill(k, u64::MAX, false, false);
-                self.replicas[k].dead = true;
+                self.log_trace(|| format!("node {own} hears that it is gone"));
+                self.kill(replica_idx, u64::MAX, false, false);
+                self.replicas[replica_idx].dead = true;
             }
             return Ok(());
         }
         for wire in &request.groups {
             if wire.group == GROUP {
-                self.handle_group_order(k, wire)?;
+                self.handle_group_order(replica_idx, wire)?;
             }
         }
-        let report = self.steer_report(k, request);
+        let report = self.steer_report(replica_idx, request);
         let term = request.term;
         let packet = Packet::Report {
             node: own,
@@ -258,7 +269,11 @@ impl World {
         Ok(())
     }
 
-    fn handle_group_order(&mut self, k: usize, wire: &v1::GroupOrder) -> Result<(), String> {
+    fn handle_group_order(
+        &mut self,
+        replica_idx: usize,
+        wire: &v1::GroupOrder,
+    ) -> Result<(), String> {
         let order = GroupOrder {
             group: wire.group,
             placement: Placement {
@@ -268,35 +283,40 @@ impl World {
                 former_peers: BTreeSet::new(),
             },
             settled: wire.settled || self.planted.destroy_early,
-            first: wire.first.clone(),
+            initial_voters: wire.first.clone(),
         };
-        let replica = &self.replicas[k];
-        let own = k as u64 + 1;
+        let replica = &self.replicas[replica_idx];
+        let own = replica_idx as u64 + 1;
         let nothing = BTreeSet::new();
         let gone = match self.planted.reuse_peers {
             true => &nothing,
-            false => &replica.gone,
+            false => &replica.former_replica_ids,
         };
         let what = replica_change(own, &order, replica.hosted, gone);
         self.trace
             .fold_all(&[own, order.placement.version, order.settled.into()]);
         match what {
-            Some(ReplicaChange::Create(peer)) => self.create(k, peer, &order)?,
-            Some(ReplicaChange::Destroy(peer)) => self.destroy(k, peer)?,
+            Some(ReplicaChange::Create(peer)) => self.create_replica(replica_idx, peer, &order)?,
+            Some(ReplicaChange::Destroy(peer)) => self.destroy_replica(replica_idx, peer)?,
             None => {}
         }
         let leader = order.placement.peer_on(wire.leader).unwrap_or(0);
-        let plan = Plan {
+        let plan = MembershipPlan {
             version: wire.version,
             voters: order.placement.voters,
             leader,
         };
-        self.input(k, Input::Plan(plan))
+        self.send_raft_input(replica_idx, Input::Plan(plan))
     }
 
-    fn create(&mut self, k: usize, peer: u64, order: &GroupOrder) -> Result<(), String> {
-        self.note(|| format!("node {} is given replica {peer}", k + 1));
-        let replica = &mut self.replicas[k];
+    fn create_replica(
+        &mut self,
+        replica_idx: usize,
+        peer: u64,
+        order: &GroupOrder,
+    ) -> Result<(), String> {
+        self.log_trace(|| format!("node {} is given replica {peer}", replica_idx + 1));
+        let replica = &mut self.replicas[replica_idx];
         replica.peer = peer;
         replica.hosted = Some(HostedReplica {
             peer,
@@ -306,44 +326,44 @@ impl World {
         replica.disk.assign_replica(log_group(GROUP, peer));
         replica.flushed = FlushedState {
             members: Membership {
-                voters: order.first.clone(),
+                voters: order.initial_voters.clone(),
                 ..Membership::default()
             },
             ..FlushedState::default()
         };
-        self.start(k)
+        self.start_replica(replica_idx)
     }
 
     /// Destroys a replica. Fails if it is still a voter.
-    fn destroy(&mut self, k: usize, peer: u64) -> Result<(), String> {
-        self.note(|| format!("node {} gives up replica {peer}", k + 1));
+    fn destroy_replica(&mut self, replica_idx: usize, peer: u64) -> Result<(), String> {
+        self.log_trace(|| format!("node {} gives up replica {peer}", replica_idx + 1));
         if self.model.latest_voters().contains(&peer) {
             return Err(format!(
                 "node {} destroys peer {peer}, which is a voter: {:?}",
-                k + 1,
+                replica_idx + 1,
                 self.model.latest_voters()
             ));
         }
-        self.input(k, Input::Stop)?;
-        self.pump(k)?;
-        self.replicas[k].disk.remove_replica();
-        let process = self.replicas[k].process;
-        let until = self.replicas[k].down_until;
-        self.end_streams(k);
-        self.replicas[k].crash(until, &mut self.rng, false, false);
-        self.proposals[k].clear();
-        let replica = &mut self.replicas[k];
-        replica.process = process;
+        self.send_raft_input(replica_idx, Input::Stop)?;
+        self.drain_raft_actions(replica_idx)?;
+        self.replicas[replica_idx].disk.remove_replica();
+        let process = self.replicas[replica_idx].process_generation;
+        let until = self.replicas[replica_idx].down_until;
+        self.break_queue_node_streams(replica_idx);
+        self.replicas[replica_idx].crash(until, &mut self.rng, false, false);
+        self.proposals[replica_idx].clear();
+        let replica = &mut self.replicas[replica_idx];
+        replica.process_generation = process;
         replica.hosted = None;
-        replica.gone.insert(log_group(GROUP, peer));
+        replica.former_replica_ids.insert(log_group(GROUP, peer));
         replica.flushed = FlushedState::default();
         replica.applied = 0;
         Ok(())
     }
 
-    fn steer_report(&self, k: usize, request: &v1::SteerRequest) -> v1::SteerReport {
-        let own = k as u64 + 1;
-        let replica = &self.replicas[k];
+    fn steer_report(&self, replica_idx: usize, request: &v1::SteerRequest) -> v1::SteerReport {
+        let own = replica_idx as u64 + 1;
+        let replica = &self.replicas[replica_idx];
         let mut replicas = Vec::new();
         let control = request.groups.iter().find(|wire| wire.group == 0);
         if let Some(control) = control
@@ -365,7 +385,7 @@ impl World {
             replicas.push(report(&group.status()));
         }
         v1::SteerReport {
-            process: replica.process,
+            process: replica.process_generation,
             replicas,
             ..v1::SteerReport::default()
         }

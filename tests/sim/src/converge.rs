@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::churn::{Churn, FACTOR_MAX, slot_of};
-use crate::world::World;
+use crate::churn::{Churn, REPLICATION_FACTOR_MAX, replica_index_of};
+use crate::world::Simulation;
 
 /// Fault-free steps allowed for added nodes to get their replicas and removed nodes to leave.
 const CONVERGE_STEPS: u64 = 9000;
 
-impl World {
+impl Simulation {
     /// Checks that every group reaches its placement, leaves any joint configuration and drops
     /// removed nodes.
     pub fn converge(&mut self) -> Result<(), String> {
@@ -16,8 +16,8 @@ impl World {
             return Ok(());
         }
         // In the worst case every voter is replaced and each successor needs the whole log.
-        let logs = u64::from(FACTOR_MAX) * self.model.committed();
-        self.until(
+        let logs = u64::from(REPLICATION_FACTOR_MAX) * self.model.committed();
+        self.run_until(
             CONVERGE_STEPS + self.entry_steps(logs),
             "the group does not come to where it shall be",
             |world| {
@@ -25,7 +25,7 @@ impl World {
                     return true;
                 };
                 let voters = &churn.placement().voters;
-                let there = |peer: &u64| world.replicas[slot_of(*peer)].peer == *peer;
+                let there = |peer: &u64| world.replicas[replica_index_of(*peer)].peer == *peer;
                 churn.is_settled()
                     && voters.iter().all(there)
                     && world

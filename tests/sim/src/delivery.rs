@@ -15,28 +15,30 @@ use queue::Rows;
 use rpc::TopologyView;
 
 use crate::attempts::Attempt;
-use crate::churn::{GROUP, slot_of};
+use crate::churn::{GROUP, replica_index_of};
 use crate::memory::MemoryFile;
 use crate::net::{Actor, Packet};
 use crate::serve::SHARD;
 use crate::settles::PendingSettle;
 use crate::streams::Link;
-use crate::world::{STEP_MS, World};
+use crate::world::{STEP_MS, Simulation};
 
-/// Leased items allowed per queue node. Small enough that credit runs out.
+/// Maximum items that a delivery node may lease from each queue node. Small enough that its
+/// flow-control credit runs out.
 const ITEMS_PER_QUEUE_NODE: u32 = 4;
-/// Average steps between lease timer ticks.
+/// Average number of simulation steps between lease timer ticks.
 const TICK_INTERVAL: u64 = 3;
-/// Average steps between topology updates.
+/// Average number of simulation steps between topology updates.
 const TOPOLOGY_INTERVAL: u64 = 15;
 /// One in this many node exits is graceful.
 const GRACEFUL_EXIT_ONE_IN: u64 = 3;
-/// Steps that a departing node waits for its last settles.
+/// Simulation steps that a delivery node waits during shutdown for the queue to confirm its last
+/// results.
 const SHUTDOWN_STEPS: u64 = 30;
-/// Steps before reconnecting to an unreachable queue node.
+/// Simulation steps to wait before reconnecting to an unreachable queue node.
 const RECONNECT_AFTER: u64 = 4;
 
-pub struct Delivery {
+pub struct DeliveryNode {
     /// Counts process restarts.
     incarnation: u64,
     /// Counts machine reboots.
@@ -47,14 +49,15 @@ pub struct Delivery {
     /// Lease streams by queue node address, including those to former leaders.
     pub links: BTreeMap<String, Link>,
     /// Addresses of the queue nodes to connect to.
-    wanted: Vec<String>,
+    wanted_addresses: Vec<String>,
     connect_at: u64,
     /// Delivery attempts in progress.
     pub attempts: BTreeMap<ItemId, Attempt>,
     /// Results and releases waiting for the queue's response.
     pub settles: Vec<PendingSettle>,
     pub last_settle: u64,
-    /// Past settle requests, kept for stale replays.
+    /// Completed settle (delivery result) requests, kept so that they can be replayed as stale
+    /// duplicates.
     pub past_settles: Vec<v1::SettleRequest>,
     /// The node's view of shard leadership.
     pub view: TopologyView,
@@ -64,7 +67,7 @@ pub struct Delivery {
     leaves_at: Option<u64>,
     pub down_until: u64,
     pub paused_until: u64,
-    /// The node sends no settles until this step.
+    /// Injected fault: the node reports no delivery results until this simulation step.
     pub mute_until: u64,
     /// Clock speed, in thousandths of a step per step.
     clock_rate: u64,
@@ -72,19 +75,19 @@ pub struct Delivery {
     pub skipped_steps: u64,
 }
 
-impl Delivery {
-    pub fn new(clock_rate: u64, queue_nodes: usize) -> Delivery {
+impl DeliveryNode {
+    pub fn new(clock_rate: u64, queue_nodes: usize) -> DeliveryNode {
         let (journal, _) =
             Journal::read(MemoryFile::default(), Vec::new()).expect("an empty journal");
         let items_max = ITEMS_PER_QUEUE_NODE * queue_nodes as u32;
-        Delivery {
+        DeliveryNode {
             incarnation: 0,
             boot: 0,
             leases: Leases::new(KEEPALIVE_INTERVAL, items_max),
             leased: LeasedItems::new(FENCE_TIMEOUT),
             journal,
             links: BTreeMap::new(),
-            wanted: Vec::new(),
+            wanted_addresses: Vec::new(),
             connect_at: 0,
             attempts: BTreeMap::new(),
             settles: Vec::new(),
@@ -108,9 +111,9 @@ impl Delivery {
     }
 
     /// Returns the hello that identifies the node on a new stream.
-    pub fn hello(&self, d: usize) -> v1::LeaseHello {
+    pub fn hello(&self, node_idx: usize) -> v1::LeaseHello {
         v1::LeaseHello {
-            node: format!("delivery-{d}"),
+            node: format!("delivery-{node_idx}"),
             incarnation: u128::from(self.incarnation).to_be_bytes().to_vec().into(),
             boot_id: self.boot.to_string(),
             state_machine: proto::version::STATE_MACHINE,
@@ -134,7 +137,7 @@ impl Delivery {
     }
 }
 
-impl Stores for Delivery {
+impl Stores for DeliveryNode {
     type Journal = Journal<MemoryFile>;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
@@ -146,103 +149,112 @@ impl Stores for Delivery {
     }
 }
 
-impl World {
+impl Simulation {
     pub fn step_delivery_nodes(&mut self) -> Result<(), String> {
-        for d in 0..self.deliveries.len() {
+        for node_idx in 0..self.delivery_nodes.len() {
             if !self.faults_stopped {
-                self.inject_delivery_faults(d)?;
+                self.inject_delivery_faults(node_idx)?;
             }
-            if self.deliveries[d]
+            if self.delivery_nodes[node_idx]
                 .leaves_at
                 .is_some_and(|at| at <= self.now)
             {
-                self.crash_delivery_node(d)?;
+                self.crash_delivery_node(node_idx)?;
             }
-            if self.deliveries[d].is_unavailable(self.now) {
+            if self.delivery_nodes[node_idx].is_unavailable(self.now) {
                 continue;
             }
             if self.rng.one_in(TOPOLOGY_INTERVAL) {
-                self.send_topology(Actor::Delivery(d));
+                self.send_topology(Actor::Delivery(node_idx));
             }
-            self.connect(d);
+            self.connect(node_idx);
             if self.rng.one_in(TICK_INTERVAL) {
-                self.tick_leases(d, Vec::new());
+                self.tick_leases(node_idx, Vec::new());
             }
-            // Skip at random, because the node's tasks run in no fixed order.
+            // Randomly skip advancing the delivery attempts, because a real node's tasks run in no
+            // fixed order.
             if !self.rng.one_in(4) {
-                self.attempt(d)?;
+                self.advance_attempts(node_idx)?;
             }
-            self.send_settles(d);
+            self.send_settles(node_idx);
         }
         Ok(())
     }
 
-    pub fn delivery_now(&self, d: usize) -> Instant {
-        self.deliveries[d].instant(self.origin, self.now)
+    pub fn delivery_now(&self, node_idx: usize) -> Instant {
+        self.delivery_nodes[node_idx].instant(self.origin, self.now)
     }
 
     /// Ticks the lease state machine and executes its effects, after the given `effects`.
-    pub fn tick_leases(&mut self, d: usize, mut effects: Vec<Effect>) {
-        let now = self.delivery_now(d);
-        let node = &mut self.deliveries[d];
+    pub fn tick_leases(&mut self, node_idx: usize, mut effects: Vec<Effect>) {
+        let now = self.delivery_now(node_idx);
+        let node = &mut self.delivery_nodes[node_idx];
         node.leases.tick(&mut node.leased, now, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Send(address, what) => self.send_to_queue(d, &address, what),
-                Effect::Work(_, handout) => self.start_attempt(d, &handout),
+                Effect::Send(address, what) => self.send_to_queue(node_idx, &address, what),
+                Effect::Work(_, handout) => self.start_attempt(node_idx, &handout),
                 Effect::SettleRecovered(request) => {
-                    let request = outcomes::journal_results(&mut self.deliveries[d], request);
-                    self.push_settle(d, request);
+                    let request =
+                        outcomes::journal_results(&mut self.delivery_nodes[node_idx], request);
+                    self.push_settle(node_idx, request);
                 }
                 Effect::Forget(item) => {
-                    let node = &mut self.deliveries[d];
+                    let node = &mut self.delivery_nodes[node_idx];
                     node.leased.drop_item(item);
-                    outcomes::forget(node, item);
+                    outcomes::remove_from_journal(node, item);
                 }
                 Effect::Release {
                     shard,
                     item,
                     token,
                     session,
-                } => self.push_settle(d, outcomes::release(shard, item, (token, session))),
+                } => self.push_settle(
+                    node_idx,
+                    outcomes::release_request(shard, item, (token, session)),
+                ),
                 Effect::TryNow(_) => {}
             }
         }
     }
 
-    fn inject_delivery_faults(&mut self, d: usize) -> Result<(), String> {
+    fn inject_delivery_faults(&mut self, node_idx: usize) -> Result<(), String> {
         let now = self.now;
-        if self.deliveries[d].down_until > now {
+        if self.delivery_nodes[node_idx].down_until > now {
             return Ok(());
         }
         if self.rng.chance(self.faults.delivery_death) {
-            if self.rng.one_in(GRACEFUL_EXIT_ONE_IN) && self.deliveries[d].leaves_at.is_none() {
-                self.note(|| format!("delivery node {d} leaves"));
-                self.deliveries[d].leaves_at = Some(now + SHUTDOWN_STEPS);
-                self.leave(d)?;
+            if self.rng.one_in(GRACEFUL_EXIT_ONE_IN)
+                && self.delivery_nodes[node_idx].leaves_at.is_none()
+            {
+                self.log_trace(|| format!("delivery node {node_idx} leaves"));
+                self.delivery_nodes[node_idx].leaves_at = Some(now + SHUTDOWN_STEPS);
+                self.shut_down_delivery_node(node_idx)?;
             } else {
-                self.crash_delivery_node(d)?;
+                self.crash_delivery_node(node_idx)?;
             }
         }
         if self.rng.chance(self.faults.delivery_pause) {
-            self.deliveries[d].paused_until = now + self.random_pause_steps();
-            self.note(|| format!("delivery node {d} stands still"));
+            self.delivery_nodes[node_idx].paused_until = now + self.random_pause_steps();
+            self.log_trace(|| format!("delivery node {node_idx} stands still"));
         }
-        if self.rng.chance(self.faults.mute) {
-            self.deliveries[d].mute_until = now + self.rng.within(50, 900);
+        if self.rng.chance(self.faults.withhold_settles) {
+            self.delivery_nodes[node_idx].mute_until = now + self.rng.within(50, 900);
         }
         if self.rng.chance(self.faults.switch_queue_node) {
             let slot = self.rng.below(self.replicas.len() as u64) as usize;
-            self.follow(d, Some(slot));
+            self.set_known_leader(node_idx, Some(slot));
         }
-        if self.rng.chance(self.faults.stale_settle) && !self.deliveries[d].past_settles.is_empty()
+        if self.rng.chance(self.faults.stale_settle)
+            && !self.delivery_nodes[node_idx].past_settles.is_empty()
         {
-            let of = self.deliveries[d].past_settles.len() as u64;
-            let request = self.deliveries[d].past_settles[self.rng.below(of) as usize].clone();
-            self.send_settle(d, 0, &request, "");
+            let of = self.delivery_nodes[node_idx].past_settles.len() as u64;
+            let request =
+                self.delivery_nodes[node_idx].past_settles[self.rng.below(of) as usize].clone();
+            self.send_settle(node_idx, 0, &request, "");
         }
         if self.rng.chance(self.faults.retry_items) {
-            let node = &self.deliveries[d];
+            let node = &self.delivery_nodes[node_idx];
             let items = node
                 .past_settles
                 .iter()
@@ -252,7 +264,7 @@ impl World {
                 items: items.collect(),
             };
             if let Some(leader) = node.leader() {
-                self.send_to_queue(d, &leader.to_string(), Request::Retry(retry));
+                self.send_to_queue(node_idx, &leader.to_string(), Request::Retry(retry));
             }
         }
         Ok(())
@@ -260,11 +272,11 @@ impl World {
 
     /// Sends a random queue node's view of the leader to a client.
     pub fn send_topology(&mut self, to: Actor) {
-        let k = self.rng.below(self.replicas.len() as u64) as usize;
-        if self.replicas[k].paused_until > self.now {
+        let replica_idx = self.rng.below(self.replicas.len() as u64) as usize;
+        if self.replicas[replica_idx].paused_until > self.now {
             return;
         }
-        let Some(group) = &self.replicas[k].group else {
+        let Some(group) = &self.replicas[replica_idx].group else {
             return;
         };
         let leader = group.leader();
@@ -273,74 +285,74 @@ impl World {
             term: group.status().term,
             leader_node: leader.unwrap_or(0),
             leader_address: leader
-                .map(slot_of)
-                .map(|k| k.to_string())
+                .map(replica_index_of)
+                .map(|replica_idx| replica_idx.to_string())
                 .unwrap_or_default(),
         };
         let topology = v1::Topology {
             shards: SHARD + 1,
             groups: vec![group],
-            state_machine: self.replicas[k].rows.shard().version_in_force(),
+            state_machine: self.replicas[replica_idx].rows.shard().active_version(),
             ..Default::default()
         };
         let packet = Packet::Topology { to, topology };
         self.net.send(self.now, &mut self.rng, packet);
     }
 
-    pub fn handle_topology(&mut self, d: usize, topology: v1::Topology) {
-        let now = self.delivery_now(d);
-        let node = &mut self.deliveries[d];
+    pub fn handle_topology(&mut self, node_idx: usize, topology: v1::Topology) {
+        let now = self.delivery_now(node_idx);
+        let node = &mut self.delivery_nodes[node_idx];
         if node.is_unavailable(self.now) {
             return;
         }
         node.view.merge(topology, now);
         let leader = node.leader();
-        self.follow(d, leader);
+        self.set_known_leader(node_idx, leader);
     }
 
-    fn follow(&mut self, d: usize, leader: Option<usize>) {
+    fn set_known_leader(&mut self, node_idx: usize, leader: Option<usize>) {
         let leaders = [(SHARD, leader.map(|slot| slot.to_string()))];
-        let node = &mut self.deliveries[d];
-        node.wanted = node.leases.topology(&leaders, self.replicas.len());
+        let node = &mut self.delivery_nodes[node_idx];
+        node.wanted_addresses = node.leases.set_topology(&leaders, self.replicas.len());
     }
 
     /// Opens a missing Lease stream, if any.
-    fn connect(&mut self, d: usize) {
-        let node = &self.deliveries[d];
+    fn connect(&mut self, node_idx: usize) {
+        let node = &self.delivery_nodes[node_idx];
         if node.connect_at > self.now {
             return;
         }
         let missing = |address: &&String| !node.links.contains_key(*address);
-        let Some(address) = node.wanted.iter().find(missing).cloned() else {
+        let Some(address) = node.wanted_addresses.iter().find(missing).cloned() else {
             return;
         };
-        if !self.open_stream(d, &address) {
-            self.deliveries[d].connect_at = self.now + RECONNECT_AFTER;
+        if !self.open_stream(node_idx, &address) {
+            self.delivery_nodes[node_idx].connect_at = self.now + RECONNECT_AFTER;
         }
     }
 
     /// Kills a delivery node. Its journal keeps replies and final dots, and an unchanged boot ID
     /// proves that the old process is dead. A power failure also loses unsynced journal data. A
     /// final dot without a reply may have been accepted.
-    fn crash_delivery_node(&mut self, d: usize) -> Result<(), String> {
+    fn crash_delivery_node(&mut self, node_idx: usize) -> Result<(), String> {
         let power = self.rng.one_in(4);
         let until = self.now + 5 + self.rng.below(200);
-        self.trace.fold_all(&[d as u64, until, power.into()]);
-        self.note(|| {
+        self.trace.fold_all(&[node_idx as u64, until, power.into()]);
+        self.log_trace(|| {
             let what = if power { "loses power" } else { "dies" };
-            format!("delivery node {d} {what} until {until}")
+            format!("delivery node {node_idx} {what} until {until}")
         });
-        self.hang_up(d);
-        let cut = self.cut_connections(d)?;
+        self.break_delivery_node_streams(node_idx);
+        let cut = self.cut_connections(node_idx)?;
         let count = self.replicas.len();
-        let node = &mut self.deliveries[d];
+        let node = &mut self.delivery_nodes[node_idx];
         let left = match power {
-            true => node.journal.medium().after_power_cut(&mut self.rng),
-            false => node.journal.medium().bytes().to_vec(),
+            true => node.journal.storage().after_power_cut(&mut self.rng),
+            false => node.journal.storage().bytes().to_vec(),
         };
         let (journal, replay) = Journal::read(MemoryFile::default(), left)
-            .map_err(|error| format!("delivery node {d} does not start: {error}"))?;
-        let before = std::mem::replace(node, Delivery::new(node.clock_rate, count));
+            .map_err(|error| format!("delivery node {node_idx} does not start: {error}"))?;
+        let before = std::mem::replace(node, DeliveryNode::new(node.clock_rate, count));
         node.journal = journal;
         (node.incarnation, node.boot) = (before.incarnation + 1, before.boot + u64::from(power));
         (node.down_until, node.skipped_steps) = (until, before.skipped_steps);
@@ -348,23 +360,24 @@ impl World {
         let settles = before.settles.iter().map(|settle| &settle.request);
         for request in settles.filter(|_| power) {
             if let Some(item) = ItemId::from_wire(request.item.as_ref()) {
-                self.lose_results((item, request.token), &request.results, &replay);
+                self.record_lost_results((item, request.token), &request.results, &replay);
             }
         }
         for (item, attempt) in cut.iter().filter(|_| power) {
             let Some((token, results)) = attempt.decided_results() else {
                 continue;
             };
-            // The item may have been granted again since.
+            // The item may have been leased again under a new token, so record the loss for both
+            // tokens.
             let held = before.leased.get(*item).map(|held| held.token);
             for token in [Some(token), held].into_iter().flatten() {
-                self.lose_results((*item, token), results, &replay);
+                self.record_lost_results((*item, token), results, &replay);
             }
         }
-        let node = &mut self.deliveries[d];
+        let node = &mut self.delivery_nodes[node_idx];
         let (leased, leases) = (&mut node.leased, &mut node.leases);
         for request in outcomes::restore_journal(leased, leases, replay.results, replay.past_dot) {
-            self.push_settle(d, request);
+            self.push_settle(node_idx, request);
         }
         Ok(())
     }

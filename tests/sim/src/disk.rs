@@ -26,7 +26,7 @@ pub enum DiskError {
     /// Power failed during the operation.
     PowerLoss,
     /// No space for an urgent write. The process exits and restarts later.
-    NoRoom,
+    NoSpace,
     /// A bug in the simulation or the log.
     InvariantViolated(String),
 }
@@ -42,46 +42,50 @@ pub struct Disk {
     /// Entries by index - 1. `None` if a faulty disk lost the entry.
     entries: Vec<Option<StoredEntry>>,
     hard_state: HardState,
-    /// Index and term of the logical truncation point. The bytes remain, as they would in an older
-    /// generation.
+    /// Index and term of the point up to which the log is logically truncated. The truncated
+    /// entries stay stored, as they would in an older generation of the real log.
     truncated: (u64, u64),
     /// Bodies received in snapshots, keyed by location.
-    copies: BTreeMap<(u64, u64), StoredEntry>,
+    snapshot_bodies: BTreeMap<(u64, u64), StoredEntry>,
     /// Writes that are submitted but not durable.
     pub queue: VecDeque<WriteTask>,
-    /// The real log under the model, if enabled.
-    pub real: Option<RealLog>,
+    /// The production write-ahead log that runs alongside the model, if enabled.
+    pub real_log: Option<RealLog>,
     /// The first write in `queue` is blocked for lack of space.
-    pub no_room: bool,
+    pub out_of_space: bool,
 }
 
 impl Disk {
-    /// Makes up to `most` of the oldest writes durable. With `lie`, reports them as durable but
-    /// loses them.
-    pub fn flush(&mut self, most: usize, lie: bool) -> Result<Vec<CompletedWrite>, DiskError> {
-        let count = most.min(self.queue.len());
+    /// Makes up to `max_writes` of the oldest writes durable. With `lie`, simulates a faulty disk
+    /// that reports them as durable but loses them.
+    pub fn flush(
+        &mut self,
+        max_writes: usize,
+        lie: bool,
+    ) -> Result<Vec<CompletedWrite>, DiskError> {
+        let count = max_writes.min(self.queue.len());
         let mut tasks: Vec<WriteTask> = self.queue.drain(..count).collect();
         let mut durable = None;
-        if let Some(real) = self.real.as_mut() {
+        if let Some(real) = self.real_log.as_mut() {
             let (done, left) = real.write(&tasks)?;
-            self.no_room = !left.is_empty();
+            self.out_of_space = !left.is_empty();
             for at in left.into_iter().rev() {
                 self.queue.push_front(tasks.remove(at));
             }
             durable = Some(done);
         }
         for task in &tasks {
-            self.adopt(task, lie)
+            self.apply_to_model(task, lie)
                 .map_err(DiskError::InvariantViolated)?;
         }
         Ok(match durable {
             Some(durable) => durable,
-            None => tasks.iter().map(|task| self.report(task)).collect(),
+            None => tasks.iter().map(|task| self.completion_for(task)).collect(),
         })
     }
 
     /// Applies a write to the model.
-    fn adopt(&mut self, task: &WriteTask, lie: bool) -> Result<(), String> {
+    fn apply_to_model(&mut self, task: &WriteTask, lie: bool) -> Result<(), String> {
         if let Some(new) = task.hard_state {
             let old = self.hard_state;
             if new.term < old.term
@@ -92,7 +96,7 @@ impl Disk {
             self.hard_state = new;
         }
         if let Some(begin) = task.reset {
-            self.begin_at(begin);
+            self.reset_to_snapshot(begin);
         }
         for entry in &task.entries {
             let at = entry.index as usize - 1;
@@ -111,7 +115,7 @@ impl Disk {
         Ok(())
     }
 
-    fn report(&self, task: &WriteTask) -> CompletedWrite {
+    fn completion_for(&self, task: &WriteTask) -> CompletedWrite {
         let place = |entry: &wal::Entry| {
             let at = Location {
                 segment: entry.term,
@@ -125,7 +129,7 @@ impl Disk {
     }
 
     /// Resets the log to start after a snapshot.
-    pub fn begin_at(&mut self, begin: (u64, u64)) {
+    pub fn reset_to_snapshot(&mut self, begin: (u64, u64)) {
         self.entries = vec![None; begin.0 as usize];
         self.truncated = begin;
     }
@@ -140,10 +144,10 @@ impl Disk {
         if found.term_of(begin.0) == Some(begin.1) {
             return Ok(());
         }
-        if let Some(real) = &mut self.real {
-            real.begin_at(begin)?;
+        if let Some(real) = &mut self.real_log {
+            real.reset_to_snapshot(begin)?;
         }
-        self.begin_at(begin);
+        self.reset_to_snapshot(begin);
         self.hard_state.commit = self.hard_state.commit.max(begin.0);
         found.truncated = begin;
         found.entries.clear();
@@ -153,25 +157,25 @@ impl Disk {
 
     /// Removes the node's replica. A real log keeps the data as garbage.
     pub fn remove_replica(&mut self) {
-        if let Some(real) = &mut self.real {
+        if let Some(real) = &mut self.real_log {
             real.remove_replica();
         }
     }
 
     /// Assigns a new, empty replica to the node. `group` is its ID in the log.
     pub fn assign_replica(&mut self, group: u32) {
-        let mut real = self.real.take();
+        let mut real = self.real_log.take();
         if let Some(real) = &mut real {
             real.assign_replica(group);
         }
         *self = Disk {
-            real,
+            real_log: real,
             ..Disk::default()
         };
     }
 
     /// Returns the index of the last entry that is durable or covered by the snapshot.
-    pub fn last(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.entries.len() as u64
     }
 
@@ -186,7 +190,7 @@ impl Disk {
         snapshot: u64,
         bodies: &[(u64, Bytes)],
     ) -> Result<Vec<Location>, DiskError> {
-        match &mut self.real {
+        match &mut self.real_log {
             Some(real) => real.store_snapshot_bodies(snapshot, bodies),
             None => Ok(bodies
                 .iter()
@@ -208,7 +212,7 @@ impl Disk {
             context: Bytes::new(),
             data,
         };
-        self.copies.insert((at.segment, index), stored);
+        self.snapshot_bodies.insert((at.segment, index), stored);
         at
     }
 
@@ -219,10 +223,10 @@ impl Disk {
 
     /// Reads the entry at a location, unless the location is stale.
     pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
-        match &self.real {
+        match &self.real_log {
             Some(real) => real.read(index, at),
             None if at.segment & SNAPSHOT_BODY_FLAG != 0 => {
-                self.copies.get(&(at.segment, index)).cloned()
+                self.snapshot_bodies.get(&(at.segment, index)).cloned()
             }
             None => {
                 let stored = self.get(index)?;
@@ -237,14 +241,15 @@ impl Disk {
             .get(before)
             .map_or(self.truncated.1, |stored| stored.term);
         self.truncated = (before, term);
-        if let Some(real) = &mut self.real {
+        if let Some(real) = &mut self.real_log {
             real.truncate(self.truncated);
         }
     }
 
-    /// Runs idle maintenance: releases old segments without live bodies and writes the log's marks.
+    /// Runs idle maintenance on the real log, if any: releases old segments without live bodies and
+    /// writes the log's durability markers.
     pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
-        match &mut self.real {
+        match &mut self.real_log {
             Some(real) => real.run_maintenance(live),
             None => Ok(()),
         }
@@ -253,20 +258,20 @@ impl Disk {
     /// Simulates a process crash. `power` also loses unflushed data, and `in_write` crashes during
     /// a write.
     pub fn crash(&mut self, rng: &mut Rng, power: bool, in_write: bool) {
-        self.no_room = false;
+        self.out_of_space = false;
         let waiting: Vec<WriteTask> = self.queue.drain(..).collect();
-        if let Some(real) = &mut self.real {
+        if let Some(real) = &mut self.real_log {
             real.crash(rng, waiting, power, in_write);
         }
     }
 
     /// Returns the log state recovered at startup.
-    pub fn recovered(
+    pub fn recover(
         &mut self,
         rng: &mut Rng,
         live: &BTreeMap<u64, LiveEntry>,
     ) -> Result<RecoveredGroup, DiskError> {
-        let Some(real) = &mut self.real else {
+        let Some(real) = &mut self.real_log else {
             return Ok(self.recover_from_model());
         };
         let (found, in_flight) = real.open(rng, live)?;
@@ -306,10 +311,11 @@ impl Disk {
         if (new.term, new.vote) != (old.term, old.vote) && !written(new) {
             return Err(format!("the log comes back with {new:?}, and had {old:?}"));
         }
-        // A snapshot reset replaced the old log.
+        // If an in-flight write that resets the log to a snapshot reached the disk, reset the model
+        // too.
         let reset = in_flight.iter().filter_map(|task| task.reset).next_back();
         if let Some(begin) = reset.filter(|begin| found.truncated.0 >= begin.0) {
-            self.begin_at(begin);
+            self.reset_to_snapshot(begin);
         }
         let overwritten = in_flight
             .iter()

@@ -9,10 +9,12 @@ use queue::{ItemId, LeaseSessionId, LeaseToken, RecipientId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DuplicateCause {
     /// The delivery node died after the final dot, before it had the reply.
-    DiedPastDot,
-    /// A power failure erased the journal after the reply, before the settle was committed.
+    DiedAfterFinalDot,
+    /// A power failure erased the delivery node's journal after the next hop's reply, before the
+    /// result was committed to the queue.
     LostJournal,
-    /// The node had the reply, but its lease session expired before the settle was committed.
+    /// The node had the next hop's reply, but its lease session expired before the result was
+    /// committed to the queue.
     SessionExpired,
 }
 
@@ -40,7 +42,7 @@ pub struct AcceptanceSummary {
 pub struct Deliveries {
     acceptances: BTreeMap<RecipientId, Vec<Acceptance>>,
     /// Ended lease sessions, and whether each one expired.
-    ended: BTreeMap<LeaseSessionId, bool>,
+    ended_sessions: BTreeMap<LeaseSessionId, bool>,
     /// Lease grants revoked by another node's late success.
     revoked: BTreeSet<(ItemId, LeaseSessionId)>,
     /// Number of duplicate deliveries by cause.
@@ -49,9 +51,9 @@ pub struct Deliveries {
 
 impl Deliveries {
     /// Returns a recipient's acceptance summary, or `None` if no remote server accepted it.
-    pub fn taken(&self, recipient: RecipientId) -> Option<AcceptanceSummary> {
+    pub fn acceptance_summary(&self, recipient: RecipientId) -> Option<AcceptanceSummary> {
         let taken = self.acceptances.get(&recipient)?;
-        let late = |it: &Acceptance| self.ended.get(&it.session) == Some(&true);
+        let late = |it: &Acceptance| self.ended_sessions.get(&it.session) == Some(&true);
         Some(AcceptanceSummary {
             in_doubt: taken.len() > 1
                 || taken
@@ -63,7 +65,7 @@ impl Deliveries {
 
     /// Records that a remote server accepted a recipient. `duplicate_cause` is set if the node will
     /// never learn of it.
-    pub fn accepted(
+    pub fn record_acceptance(
         &mut self,
         recipient: RecipientId,
         (session, token): (LeaseSessionId, LeaseToken),
@@ -71,7 +73,7 @@ impl Deliveries {
         dsn_passed: bool,
     ) -> Result<(), String> {
         let taken = self.acceptances.entry(recipient).or_default();
-        let ran_out = |session| self.ended.get(session).copied().unwrap_or(false);
+        let ran_out = |session| self.ended_sessions.get(session).copied().unwrap_or(false);
         // The reply was so slow that the session expired and another node got the item first.
         let late = ran_out(&session);
         for before in taken.iter() {
@@ -97,7 +99,7 @@ impl Deliveries {
 
     /// Records that a power failure erased a node's journal entries for this lease grant.
     pub fn journal_lost(&mut self, item: ItemId, token: LeaseToken) {
-        self.each(item, token, |taken| {
+        self.for_each_acceptance(item, token, |taken| {
             if !taken.settled {
                 taken.duplicate_cause = Some(DuplicateCause::LostJournal);
             }
@@ -106,8 +108,8 @@ impl Deliveries {
 
     /// Records that a settle of this lease grant is committed. Later duplicates are errors, unless
     /// the session had already expired.
-    pub fn settled(&mut self, item: ItemId, token: LeaseToken) {
-        let ended = &self.ended;
+    pub fn record_settle(&mut self, item: ItemId, token: LeaseToken) {
+        let ended = &self.ended_sessions;
         for taken in item_acceptances(&mut self.acceptances, item) {
             if taken.token == token && !taken.settled {
                 taken.settled = true;
@@ -137,16 +139,21 @@ impl Deliveries {
         session: LeaseSessionId,
         new: LeaseToken,
     ) {
-        self.each(item, old, |taken| {
+        self.for_each_acceptance(item, old, |taken| {
             (taken.session, taken.token) = (session, new);
         });
     }
 
     pub fn session_ended(&mut self, session: LeaseSessionId, expired: bool) {
-        self.ended.insert(session, expired);
+        self.ended_sessions.insert(session, expired);
     }
 
-    fn each(&mut self, item: ItemId, token: LeaseToken, change: impl FnMut(&mut Acceptance)) {
+    fn for_each_acceptance(
+        &mut self,
+        item: ItemId,
+        token: LeaseToken,
+        change: impl FnMut(&mut Acceptance),
+    ) {
         item_acceptances(&mut self.acceptances, item)
             .filter(|taken| taken.token == token)
             .for_each(change);

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use edge::append_core::{Outcome, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome};
+use edge::append_core::{
+    AppendOutcome, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+};
 use leader::AppendKind;
 use message::Ulid;
 use proto::v1;
@@ -14,19 +16,21 @@ use rpc::TopologyView;
 use rpc::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, Reply};
 
 use crate::message::Draft;
-use crate::net::{Actor, Ask, Call, Packet};
+use crate::net::{Actor, Call, ClientRequest, Packet};
 use crate::serve::SHARD;
-use crate::world::{EPOCH_MS, STEP_MS, World};
+use crate::world::{EPOCH_MS, STEP_MS, Simulation};
 
-/// Steps without a response after which a stream counts as broken.
+/// Simulation steps without a response after which an edge treats its stream to the queue as
+/// broken.
 const RESPONSE_TIMEOUT_STEPS: u64 = 60;
 /// Maximum in-flight messages per edge.
-const OUTSTANDING: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 /// Maximum chunks of a large message.
 const CHUNKS_MAX: u64 = 6;
-/// Maximum steps after which an acknowledged request may be replayed.
-const LATE_MAX: u64 = 700;
-/// Average steps between topology updates.
+/// Maximum delay, in simulation steps, after which an acknowledged request is replayed as a
+/// duplicate.
+const REPLAY_DELAY_MAX: u64 = 700;
+/// Average number of simulation steps between topology updates.
 const TOPOLOGY_INTERVAL: u64 = 20;
 
 /// A message that an edge is appending.
@@ -35,8 +39,8 @@ struct PendingAppend {
     draft: Draft,
     /// The pending request.
     call: Call,
-    what: What,
-    append: AppendRetryState,
+    request: What,
+    retry_state: AppendRetryState,
     /// Whether an attempt is waiting for its response.
     awaiting_response: bool,
     retry_at: u64,
@@ -48,53 +52,53 @@ struct PendingAppend {
 pub struct Edge {
     pending: BTreeMap<Ulid, PendingAppend>,
     /// Acknowledged requests to replay as delayed duplicates, each with its due step.
-    late: Vec<(u64, Call, What)>,
+    delayed_replays: Vec<(u64, Call, What)>,
     /// The edge's view of shard leadership.
     view: TopologyView,
 }
 
 impl Edge {
     pub fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.late.is_empty()
+        self.pending.is_empty() && self.delayed_replays.is_empty()
     }
 }
 
-impl World {
+impl Simulation {
     pub fn step_edges(&mut self) {
-        for e in 0..self.edges.len() {
+        for edge_idx in 0..self.edges.len() {
             if !self.faults_stopped && self.rng.chance(self.faults.edge_death) {
-                self.edges[e].pending.clear();
+                self.edges[edge_idx].pending.clear();
             }
             if self.rng.one_in(TOPOLOGY_INTERVAL) {
-                self.send_topology(Actor::Edge(e));
+                self.send_topology(Actor::Edge(edge_idx));
             }
-            let edge = &self.edges[e];
-            let free = edge.pending.len() < OUTSTANDING && edge.view.shards() > 0;
+            let edge = &self.edges[edge_idx];
+            let free = edge.pending.len() < IN_FLIGHT_MAX && edge.view.shards() > 0;
             if !self.no_new_mail && free && self.rng.one_in(8) {
-                self.begin(e);
+                self.begin_append(edge_idx);
             }
             let now = self.now;
-            let pending = self.edges[e].pending.iter();
+            let pending = self.edges[edge_idx].pending.iter();
             let due = pending.filter(|(_, sending)| sending.retry_at <= now);
             let due: Vec<Ulid> = due.map(|(id, _)| *id).collect();
             for id in due {
-                if let Some(sending) = self.edges[e].pending.remove(&id) {
-                    self.try_again(e, sending);
+                if let Some(sending) = self.edges[edge_idx].pending.remove(&id) {
+                    self.send_or_retry_append(edge_idx, sending);
                 }
             }
-            let late = std::mem::take(&mut self.edges[e].late);
+            let late = std::mem::take(&mut self.edges[edge_idx].delayed_replays);
             for (at, call, what) in late {
                 match at <= now {
-                    true => self.send_append(e, call, what, ""),
-                    false => self.edges[e].late.push((at, call, what)),
+                    true => self.send_append(edge_idx, call, what, ""),
+                    false => self.edges[edge_idx].delayed_replays.push((at, call, what)),
                 }
             }
         }
     }
 
-    pub fn handle_edge_topology(&mut self, e: usize, topology: v1::Topology) {
+    pub fn handle_edge_topology(&mut self, edge_idx: usize, topology: v1::Topology) {
         let now = self.edge_now();
-        self.edges[e].view.merge(topology, now);
+        self.edges[edge_idx].view.merge(topology, now);
     }
 
     fn edge_now(&self) -> Instant {
@@ -102,10 +106,10 @@ impl World {
     }
 
     /// Starts appending a new client message.
-    fn begin(&mut self, e: usize) {
+    fn begin_append(&mut self, edge_idx: usize) {
         let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
         let wall = true_ms.saturating_add_signed(self.wall_shift);
-        let view = &self.edges[e].view;
+        let view = &self.edges[edge_idx].view;
         self.attempted += 1;
         let number = self.attempted;
         let random = u128::from(number) << 32 | u128::from(self.rng.below(1 << 32));
@@ -121,20 +125,20 @@ impl World {
         let abandoned_at = abandoned.then(|| 1 + self.rng.below(chunks as u64) as usize);
         let mut draft = Draft::new(number, chunks, split_parts, wall, &mut self.rng);
         draft.assign_id(place);
-        self.send_next(e, place, draft, abandoned_at);
+        self.send_next(edge_idx, place, draft, abandoned_at);
     }
 
     /// Schedules the next request of a message.
     fn send_next(
         &mut self,
-        e: usize,
+        edge_idx: usize,
         place: Placement,
         mut draft: Draft,
         abandoned_at: Option<usize>,
     ) {
         let id = place.id;
         let what = draft.next(place);
-        self.model.recipients.send(id, &what);
+        self.model.recipients.record_request(id, &what);
         let call = match &what {
             What::Chunk(chunk) => Call::Chunk { id, seq: chunk.seq },
             _ => Call::Append { id },
@@ -144,37 +148,42 @@ impl World {
             place,
             draft,
             call,
-            what,
-            append: AppendRetryState::new(place.shard, Some(deadline)),
+            request: what,
+            retry_state: AppendRetryState::new(place.shard, Some(deadline)),
             awaiting_response: false,
             retry_at: self.now,
             abandoned_at,
         };
-        self.edges[e].pending.insert(id, sending);
+        self.edges[edge_idx].pending.insert(id, sending);
     }
 
-    fn try_again(&mut self, e: usize, mut sending: PendingAppend) {
+    fn send_or_retry_append(&mut self, edge_idx: usize, mut sending: PendingAppend) {
         if std::mem::take(&mut sending.awaiting_response) {
             // No response arrived, so treat the stream as broken.
-            let ended = sending.append.handle_reply(Reply::Unknown);
-            sending.append.tries.next_retry();
+            let ended = sending.retry_state.handle_reply(Reply::Unknown);
+            sending.retry_state.retry_state.next_retry();
             if let Some(result) = ended {
-                return self.conclude(e, sending, result);
+                return self.handle_append_result(edge_idx, sending, result);
             }
         }
-        if sending.append.tries.is_expired(self.edge_now()) {
-            let result = sending.append.timeout_result();
-            return self.conclude(e, sending, result);
+        if sending.retry_state.retry_state.is_expired(self.edge_now()) {
+            let result = sending.retry_state.timeout_result();
+            return self.handle_append_result(edge_idx, sending, result);
         }
-        let view = &self.edges[e].view;
-        let target = sending.append.tries.target(view, &self.addresses);
-        self.send_append(e, sending.call, sending.what.clone(), &target);
+        let view = &self.edges[edge_idx].view;
+        let target = sending
+            .retry_state
+            .retry_state
+            .target(view, &self.addresses);
+        self.send_append(edge_idx, sending.call, sending.request.clone(), &target);
         (sending.awaiting_response, sending.retry_at) = (true, self.now + RESPONSE_TIMEOUT_STEPS);
-        self.edges[e].pending.insert(sending.place.id, sending);
+        self.edges[edge_idx]
+            .pending
+            .insert(sending.place.id, sending);
     }
 
     /// Sends an append request to `target`, or to a random queue node if `target` is empty.
-    fn send_append(&mut self, e: usize, call: Call, what: What, target: &str) {
+    fn send_append(&mut self, edge_idx: usize, call: Call, what: What, target: &str) {
         let what = match AppendKind::from_wire(Some(what)) {
             Ok(what) => what,
             Err(error) => {
@@ -182,62 +191,82 @@ impl World {
             }
         };
         let someone = self.rng.below(self.replicas.len() as u64) as usize;
-        let packet = Packet::Ask {
-            from: Actor::Edge(e),
+        let packet = Packet::Request {
+            from: Actor::Edge(edge_idx),
             to: target.parse().unwrap_or(someone),
             call,
-            ask: Ask::Append(what),
+            ask: ClientRequest::Append(what),
         };
         self.net.send(self.now, &mut self.rng, packet);
     }
 
     /// Handles a queue node's response.
-    pub fn handle_append_response(&mut self, e: usize, call: Call, answer: v1::AppendAnswer) {
+    pub fn handle_append_response(
+        &mut self,
+        edge_idx: usize,
+        call: Call,
+        answer: v1::AppendAnswer,
+    ) {
         let (Call::Append { id } | Call::Chunk { id, .. }) = call else {
             return;
         };
-        let Some(mut sending) = self.edges[e].pending.remove(&id) else {
+        let Some(mut sending) = self.edges[edge_idx].pending.remove(&id) else {
             return;
         };
         // Ignore responses to abandoned attempts.
         if sending.call == call && sending.awaiting_response {
             sending.awaiting_response = false;
-            if let Some(result) = sending.append.handle_reply(Reply::Answer(answer)) {
-                return self.conclude(e, sending, result);
+            if let Some(result) = sending.retry_state.handle_reply(Reply::Answer(answer)) {
+                return self.handle_append_result(edge_idx, sending, result);
             }
-            let wait = sending.append.tries.next_retry().wait.as_millis() as u64 / STEP_MS;
+            let wait = sending
+                .retry_state
+                .retry_state
+                .next_retry()
+                .wait
+                .as_millis() as u64
+                / STEP_MS;
             sending.retry_at = self.now + wait + self.rng.below(4);
         }
-        self.edges[e].pending.insert(id, sending);
+        self.edges[edge_idx].pending.insert(id, sending);
     }
 
     /// Handles a request's outcome: sends the next chunk, or finishes the message.
-    fn conclude(&mut self, e: usize, sending: PendingAppend, result: AppendResult) {
+    fn handle_append_result(
+        &mut self,
+        edge_idx: usize,
+        sending: PendingAppend,
+        result: AppendResult,
+    ) {
         let PendingAppend { place, draft, .. } = sending;
         if let Call::Chunk { .. } = sending.call {
             let refused = chunk_rejection(result).is_some();
             if !refused && sending.abandoned_at != Some(draft.pieces.len()) {
-                return self.send_next(e, place, draft, sending.abandoned_at);
+                return self.send_next(edge_idx, place, draft, sending.abandoned_at);
             }
-            return self.abandon(e, &draft);
+            return self.abandon(edge_idx, &draft);
         }
         match outcome(place.id, result) {
-            Outcome::Queued(id) => {
-                // From here on, the queue has the only copy.
+            AppendOutcome::Queued(id) => {
+                // The edge now replies 250, so the queue has the only copy and must not lose it.
                 self.model.acked.insert(id);
                 if !self.no_new_mail && self.rng.chance(self.faults.late_retry) {
-                    let at = self.now + self.rng.below(LATE_MAX);
-                    self.edges[e].late.push((at, sending.call, sending.what));
+                    let at = self.now + self.rng.below(REPLAY_DELAY_MAX);
+                    self.edges[edge_idx]
+                        .delayed_replays
+                        .push((at, sending.call, sending.request));
                 }
             }
-            Outcome::Refused(..) | Outcome::Unknown(_) => self.abandon(e, &draft),
+            AppendOutcome::Refused(..) | AppendOutcome::Unknown(_) => {
+                self.abandon(edge_idx, &draft)
+            }
         }
     }
 
     /// Tells the queue to discard a partial upload, without retries.
-    fn abandon(&mut self, e: usize, draft: &Draft) {
-        if let Some((place, what)) = draft.outgoing.abandon() {
-            self.send_append(e, Call::Abandon { id: place.id }, what, "");
+    fn abandon(&mut self, edge_idx: usize, draft: &Draft) {
+        if let Some((place, what)) = draft.outgoing.abandon_request() {
+            self.send_append(edge_idx, Call::Abandon { id: place.id }, what, "");
         }
     }
 }

@@ -6,15 +6,15 @@ use queue::{ItemId, Rows};
 
 use crate::net::{Actor, Call};
 use crate::serve::SHARD;
-use crate::world::World;
+use crate::world::Simulation;
 
-/// Average steps between admin actions, during faults and afterwards. The second is shorter,
-/// because the run then waits for held mail.
+/// Average simulation steps between administrator actions: first while faults are injected, then
+/// after they stop. The latter is shorter, because the run then waits for held mail.
 const INTERVALS: [u64; 2] = [150, 30];
 /// Maximum items per admin action.
 const BATCH_MAX: usize = 16;
 
-impl World {
+impl Simulation {
     pub fn hold_or_release_items(&mut self) {
         if !self.rng.one_in(INTERVALS[usize::from(self.faults_stopped)]) {
             return;
@@ -34,7 +34,7 @@ impl World {
         if items.is_empty() {
             return;
         }
-        self.note(|| format!("a person asks {}: {action:?} {items:?}", k + 1));
+        self.log_trace(|| format!("a person asks {}: {action:?} {items:?}", k + 1));
         let request = v1::ActRequest {
             shard: SHARD,
             action: action.into(),

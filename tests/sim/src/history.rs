@@ -1,5 +1,5 @@
-//! Every replica derives the same events, also when it applies an entry again, and they account for
-//! all queued mail.
+//! Checks that every replica derives the same history events from each log entry, even when it
+//! applies the entry again, and that the events account for all queued mail.
 
 use events::{Event, Ledger};
 use queue::{ItemId, MemoryRows, Rows};
@@ -12,8 +12,8 @@ pub struct History {
 }
 
 impl History {
-    /// Checks the events that a replica derived. `rows` are the model's, which has applied the
-    /// entry.
+    /// Checks the events that a replica derived from log entry `index`. `rows` is the reference
+    /// model's queue state, with that entry already applied.
     pub fn check(
         &mut self,
         index: u64,
@@ -36,7 +36,11 @@ impl History {
         }
         for event in &events {
             let (message, number) = (event.message, event.item);
-            let open = self.ledger.open.get(&(message, number)).map_or(0, Vec::len);
+            let open = self
+                .ledger
+                .pending_recipients
+                .get(&(message, number))
+                .map_or(0, Vec::len);
             let left = rows
                 .items()
                 .get(&ItemId { message, number })
@@ -49,7 +53,10 @@ impl History {
         }
         let shard = rows.shard();
         let by_rows = (shard.waiting + shard.leased + shard.held, shard.held);
-        let by_events = (self.ledger.open.len() as u64, self.ledger.held.len() as u64);
+        let by_events = (
+            self.ledger.pending_recipients.len() as u64,
+            self.ledger.held.len() as u64,
+        );
         if by_rows != by_events {
             return Err(format!(
                 "after entry {index}, queued and held items are {by_rows:?}, but {by_events:?} by the events"

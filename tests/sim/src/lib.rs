@@ -3,28 +3,28 @@
 //! profile define one run; see `tests/README.md`.
 
 mod actions;
+mod admin;
 mod attempts;
 mod bodies;
 mod check;
 mod churn;
-mod collecting;
+mod collector;
 mod converge;
 mod delivery;
 mod disk;
-mod disturb;
 mod duplicates;
 mod edge;
+mod faults;
 mod held;
 mod history;
+mod leader_output;
 mod members;
 mod memory;
 mod message;
 mod model;
 mod net;
-mod person;
 mod planted;
 mod profile;
-mod promises;
 mod real_log;
 mod recipients;
 mod records;
@@ -41,12 +41,12 @@ mod snapshots;
 mod step;
 mod streams;
 mod trace;
-mod upkeep;
+mod versions;
 mod world;
 
-pub use planted::{Bug, Planted, Search, own_bugs};
+pub use planted::{Bug, Planted, Search, simulator_bugs};
 pub use profile::Profile;
-pub use run::{Batch, env_number, find_failing_seed, run, run_all};
+pub use run::{SeedResults, env_number, find_failing_seed, run, run_all};
 #[cfg(feature = "planted-bugs")]
 pub use shipped_bugs::all_bugs;
 pub use world::Outcome;

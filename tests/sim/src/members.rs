@@ -4,42 +4,42 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use replica::node::Membership;
 
-use crate::churn::{Churn, slot_of};
-use crate::world::World;
+use crate::churn::{Churn, replica_index_of};
+use crate::world::Simulation;
 
-/// Entries that a learner may lack when its promotion is applied: the catch-up threshold plus
-/// entries proposed since.
+/// Maximum number of log entries that a Raft learner may lack when its promotion to voter is
+/// applied: the catch-up threshold plus entries proposed since.
 const PROMOTION_LAG_MAX: u64 = 150;
 
-impl World {
+impl Simulation {
     /// Checks a membership change: the voters must not drop below the replication factor, and new
     /// voters must be caught up.
     pub fn members_changed(
         &mut self,
-        k: usize,
+        replica_idx: usize,
         index: u64,
         members: &Membership,
     ) -> Result<(), String> {
-        let replica = &mut self.replicas[k];
-        replica.conf.insert(index, members.clone());
+        let replica = &mut self.replicas[replica_idx];
+        replica.pending_memberships.insert(index, members.clone());
         replica.latest_members = Some(members.clone());
         let Some(fewest) = self.churn.as_ref().map(Churn::min_voters) else {
             return Ok(());
         };
         let before = self.model.latest_voters();
-        if !self.model.members(index, members)? {
+        if !self.model.record_members(index, members)? {
             return Ok(());
         }
         self.trace.fold(index);
         self.trace.fold_all(&members.voters);
-        self.note(|| format!("the members are {members:?} with entry {index}"));
+        self.log_trace(|| format!("the members are {members:?} with entry {index}"));
         if members.voters.len() < fewest {
             return Err(format!("fewer voters than copies: {members:?}"));
         }
         for peer in members.voters.iter().filter(|peer| !before.contains(peer)) {
-            let replica = &self.replicas[slot_of(*peer)];
+            let replica = &self.replicas[replica_index_of(*peer)];
             let has = match replica.peer == *peer {
-                true => replica.disk.last(),
+                true => replica.disk.last_index(),
                 false => 0,
             };
             if has + PROMOTION_LAG_MAX < index {

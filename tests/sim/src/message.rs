@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use edge::append_core::{Outgoing, Placement, RequiredExtensions, message};
+use edge::append_core::{OutgoingMessage, Placement, RequiredExtensions, message};
 use message::trace::{Protocol, Received};
 use message::{Envelope, Mailbox, Notify, RecipientDsn, ReversePath};
 use policy::Admission;
@@ -21,7 +21,7 @@ const RECIPIENTS_MAX: u64 = 5;
 const NOTIFY_ONE_IN: u64 = 3;
 /// One in this many messages has a null return path.
 const NULL_PATH_ONE_IN: u64 = 12;
-/// One in this many messages may address the domain whose mail is held.
+/// One in this many messages may include recipients at `held.example`, whose mail is put on hold.
 const HELD_ONE_IN: u64 = 8;
 
 /// Recipient domains with their tenant, class and authorized principal. Mail to the last one is
@@ -46,13 +46,13 @@ pub fn admission(address: &str) -> Option<Admission> {
     })
 }
 
-/// A message at an edge.
+/// A generated message that a simulated edge is sending to the queue.
 pub struct Draft {
     envelope: Envelope,
     admissions: Vec<Admission>,
     trace: [u64; 3],
     header_bytes: usize,
-    pub outgoing: Outgoing,
+    pub outgoing: OutgoingMessage,
     /// Data still to send: the chunks, then the piece that accompanies the final dot.
     pub pieces: VecDeque<Bytes>,
 }
@@ -81,7 +81,7 @@ impl Draft {
             recipients: &envelope.recipients,
             unix_millis,
         };
-        let (outgoing, mut first) = Outgoing::new(trace, split_parts);
+        let (outgoing, mut first) = OutgoingMessage::new(trace, split_parts);
         let header = format!("Subject: {number}\r\n\r\n");
         first.extend_from_slice(header.as_bytes());
         let size = match chunks {
@@ -118,7 +118,7 @@ impl Draft {
     pub fn next(&mut self, place: Placement) -> What {
         let piece = self.pieces.pop_front().unwrap_or_default();
         if !self.pieces.is_empty() {
-            return self.outgoing.chunk(place, piece);
+            return self.outgoing.chunk_request(place, piece);
         }
         let (envelope, admissions) = (&self.envelope, &self.admissions);
         let mut facts = message(
@@ -139,7 +139,8 @@ fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
         false => ReversePath::Mailbox(mailbox("sender@example.org".into())),
     };
     let mut envelope = Envelope::new(return_path);
-    // In versions without separate parts, a message has one owner and no DSN parameters.
+    // State machine versions that do not store message parts separately allow only one tenant per
+    // message and no DSN parameters.
     let domains = match split_parts && rng.one_in(HELD_ONE_IN) {
         true => DOMAINS.len() as u64,
         false => DOMAINS.len() as u64 - 1,

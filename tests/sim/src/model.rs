@@ -13,8 +13,8 @@ use replica::node::Membership;
 
 use crate::duplicates::Deliveries;
 use crate::history::History;
+use crate::leader_output::CommittedFacts;
 use crate::members::Configurations;
-use crate::promises::CommittedFacts;
 use crate::recipients::Recipients;
 use crate::records::Records;
 
@@ -22,8 +22,8 @@ use crate::records::Records;
 #[derive(Default)]
 pub struct Model {
     /// Term and command of each committed entry, by index - 1.
-    chosen: Vec<(u64, Bytes)>,
-    /// The effects of each applied entry.
+    committed_entries: Vec<(u64, Bytes)>,
+    /// The effects of each applied log entry, by index - 1.
     effects: Vec<Vec<Effect>>,
     pub rows: MemoryRows,
     pub history: History,
@@ -37,28 +37,28 @@ pub struct Model {
     finished: BTreeSet<Ulid>,
     /// Each recipient's expected mail, and the DSNs that senders received.
     pub recipients: Recipients,
-    /// The records that must exist.
+    /// The replicated key-value records that the queue must contain.
     pub records: Records,
     /// Items on hold.
     pub(crate) held: BTreeSet<ItemId>,
-    /// Remote servers' 250s.
+    /// The recipients that remote servers accepted with 250.
     pub deliveries: Deliveries,
     pub(crate) tokens: BTreeMap<ItemId, LeaseToken>,
     /// Upper bound on any replica's wall clock so far, including monotonic drift, in ms.
     pub latest_clock: u64,
     pub grants: u64,
     pub expired: u64,
-    /// The committed membership changes.
+    /// Committed facts against which a leader's responses to clients are checked.
     configurations: Configurations,
     /// Committed facts that a leader may report.
-    pub promises: CommittedFacts,
+    pub committed_facts: CommittedFacts,
     /// State digests, by the index of the entry that requested them.
     pub digests: BTreeMap<u64, message::Digest>,
 }
 
 impl Model {
     /// Records the membership that a replica saw at `index`. Returns `true` if it is new.
-    pub fn members(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
+    pub fn record_members(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
         self.configurations.add(index, members)
     }
 
@@ -71,19 +71,19 @@ impl Model {
     pub fn term_of(&self, index: u64) -> u64 {
         let chosen = index
             .checked_sub(1)
-            .and_then(|at| self.chosen.get(at as usize));
+            .and_then(|at| self.committed_entries.get(at as usize));
         chosen.map_or(0, |chosen| chosen.0)
     }
 
     pub fn committed(&self) -> u64 {
-        self.chosen.len() as u64
+        self.committed_entries.len() as u64
     }
 
     pub fn applied(&self) -> u64 {
         self.effects.len() as u64
     }
 
-    pub fn leader(&mut self, term: u64, peer: u64) -> Result<(), String> {
+    pub fn record_leader(&mut self, term: u64, peer: u64) -> Result<(), String> {
         match self.leaders.insert(term, peer) {
             Some(other) if other != peer => {
                 Err(format!("two leaders in term {term}: {other} and {peer}"))
@@ -93,7 +93,7 @@ impl Model {
     }
 
     /// Records a vote, and checks that `peer` votes only once per term, even across crashes.
-    pub fn vote(&mut self, peer: u64, term: u64, candidate: u64) -> Result<(), String> {
+    pub fn record_vote(&mut self, peer: u64, term: u64, candidate: u64) -> Result<(), String> {
         match self.votes.insert((peer, term), candidate) {
             Some(other) if other != candidate => Err(format!(
                 "peer {peer} votes for {other} and for {candidate} in term {term}"
@@ -105,7 +105,7 @@ impl Model {
     /// Checks leader completeness: a leader of the last committed entry's term or later has all
     /// committed entries.
     pub fn check_leader_completeness(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
-        let chosen = self.chosen.last().map_or(0, |chosen| chosen.0);
+        let chosen = self.committed_entries.last().map_or(0, |chosen| chosen.0);
         match term < chosen || last >= self.committed() {
             true => Ok(()),
             false => Err(format!(
@@ -123,10 +123,10 @@ impl Model {
         context: &Bytes,
     ) -> Result<(), String> {
         if index == self.committed() + 1 {
-            self.chosen.push((term, context.clone()));
+            self.committed_entries.push((term, context.clone()));
             return Ok(());
         }
-        match self.chosen.get(index as usize - 1) {
+        match self.committed_entries.get(index as usize - 1) {
             Some(chosen) if *chosen == (term, context.clone()) => Ok(()),
             Some(chosen) => Err(format!(
                 "entry {index} is {chosen:?} on one replica and {:?} on another",
@@ -143,7 +143,7 @@ impl Model {
     pub fn apply(
         &mut self,
         index: u64,
-        facts: Option<&LogEntry>,
+        entry: Option<&LogEntry>,
         effects: &[Effect],
     ) -> Result<(), String> {
         if index <= self.applied() {
@@ -155,31 +155,31 @@ impl Model {
                 )),
             };
         }
-        if let Some(facts) = facts {
-            let before = self.capture_before(facts)?;
-            let ours = queue::apply(&mut self.rows, index, facts);
+        if let Some(entry) = entry {
+            let before = self.capture_before(entry)?;
+            let ours = queue::apply(&mut self.rows, index, entry);
             if ours != effects {
                 return Err(format!(
                     "entry {index} has effects {effects:?}, and in the model {ours:?}"
                 ));
             }
-            self.check_entry(index, facts, effects, &before)?;
-            self.track_effects(facts, effects)?;
-            if let Command::Records(batch) = &facts.command {
+            self.check_entry(index, entry, effects, &before)?;
+            self.track_effects(entry, effects)?;
+            if let Command::Records(batch) = &entry.command {
                 self.records.check(index, batch, effects, &mut self.rows)?;
             }
-            self.promises.record_effects(effects);
+            self.committed_facts.record_effects(effects);
         }
         self.effects.push(effects.to_vec());
         Ok(())
     }
 
-    fn track_effects(&mut self, facts: &LogEntry, effects: &[Effect]) -> Result<(), String> {
-        self.count_expired(facts, effects);
+    fn track_effects(&mut self, entry: &LogEntry, effects: &[Effect]) -> Result<(), String> {
+        self.count_expired(entry, effects);
         // Handle creations first: a message may finish in the entry that creates its DSN.
         for effect in effects {
             if let Effect::Created { message } = effect {
-                self.recipients.created(*message)?;
+                self.recipients.record_created(*message)?;
             }
         }
         for effect in effects {
@@ -190,7 +190,7 @@ impl Model {
                 }
                 Effect::Finished { message } => {
                     self.finished.insert(*message);
-                    self.recipients.finished(*message, &self.deliveries)?;
+                    self.recipients.check_finished(*message, &self.deliveries)?;
                 }
                 Effect::SessionOpened { session, kept, .. } => {
                     for kept in kept {
@@ -205,11 +205,11 @@ impl Model {
                     }
                 }
                 Effect::SessionEnded { session, .. } => {
-                    let expired = matches!(facts.command, Command::ExpireSession { .. });
+                    let expired = matches!(entry.command, Command::ExpireSession { .. });
                     self.deliveries.session_ended(*session, expired);
                 }
                 Effect::Revoke { item, session } => self.deliveries.revoked(*item, *session),
-                Effect::Settled { item, token, .. } => self.deliveries.settled(*item, *token),
+                Effect::Settled { item, token, .. } => self.deliveries.record_settle(*item, *token),
                 _ => {}
             }
         }
@@ -217,12 +217,12 @@ impl Model {
     }
 
     /// Counts items that failed because they expired.
-    fn count_expired(&mut self, facts: &LogEntry, effects: &[Effect]) {
+    fn count_expired(&mut self, entry: &LogEntry, effects: &[Effect]) {
         let settled = effects.iter().filter_map(|effect| match effect {
             Effect::Settled { outcome, .. } => Some(*outcome),
             _ => None,
         });
-        let expired = match &facts.command {
+        let expired = match &entry.command {
             Command::Settle(items) => {
                 let outcomes = items.iter().zip(settled);
                 let applied = |outcome| outcome == SettleOutcome::Applied;
@@ -290,7 +290,11 @@ impl Model {
                 self.rows.finished().range(None, 9).len(),
                 0,
             ),
-            ("forget rows", self.rows.forgets().range(None, 9).len(), 0),
+            (
+                "forget rows",
+                self.rows.dedupe_expiries().range(None, 9).len(),
+                0,
+            ),
             ("uploads", self.rows.uploads().range(None, 9).len(), 0),
             ("octets of uploads", state.upload_bytes as usize, 0),
             ("timers", self.rows.timers().range(None, 9).len(), 0),
@@ -320,7 +324,7 @@ impl Model {
     }
 
     /// Returns the number of items waiting for an attempt, results, a DSN or an administrator.
-    pub fn undelivered(&mut self) -> usize {
+    pub fn undelivered_count(&mut self) -> usize {
         self.rows.items().range(None, usize::MAX).len()
     }
 }

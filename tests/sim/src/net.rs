@@ -1,5 +1,5 @@
-//! A network that drops, delays, reorders and (between replicas) duplicates, and can be cut in one
-//! direction only.
+//! A simulated network that drops, delays and reorders packets, and duplicates those between
+//! replicas. Links can be cut in one direction only.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -9,7 +9,7 @@ use message::Ulid;
 use queue::{ItemId, LeaseToken, SettleItem};
 use replica::node::Message;
 
-use crate::churn::{Order, slot_of};
+use crate::churn::{PlacementOrder, replica_index_of};
 use crate::profile::Faults;
 use crate::rng::Rng;
 use crate::snapshots::SnapshotTransfer;
@@ -33,7 +33,7 @@ pub enum Call {
         id: Ulid,
         seq: u32,
     },
-    /// The client does not wait for a response.
+    /// Discards a partial upload. The client does not wait for a response.
     Abandon {
         id: Ulid,
     },
@@ -48,20 +48,20 @@ pub enum Call {
 
 /// A client request on an Append or Settle stream. See [`crate::streams`] for Lease streams.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum ClientRequest {
     Append(AppendKind),
     Settle(Box<SettleItem>),
 }
 
 pub enum Packet {
     Raft(Message),
-    Ask {
+    Request {
         from: Actor,
         to: usize,
         call: Call,
-        ask: Ask,
+        ask: ClientRequest,
     },
-    Answer {
+    Response {
         to: Actor,
         call: Call,
         answer: Answer,
@@ -84,7 +84,7 @@ pub enum Packet {
     /// A placement order from the control group's leader to a node.
     Order {
         to: usize,
-        order: Order,
+        order: PlacementOrder,
     },
     /// A node's response to a placement order.
     Report {
@@ -110,8 +110,9 @@ pub enum Packet {
 }
 
 /// Maximum one-way delay in steps, once faults have stopped.
-const DELAY_MAX_CALM: u64 = 2;
-/// Streams tolerate packet loss, so they break this many times less often than packets are dropped.
+const HEALED_DELAY_MAX: u64 = 2;
+/// Multiplier of the packet drop rate (a one-in-N chance) for streams. Streams tolerate packet
+/// loss, so they break this many times less often than packets are dropped.
 const FRAMES_PER_DROP: u64 = 4;
 /// Maximum extra steps on a slow link: more than two election timeouts.
 const SLOW_LINK_MAX: u64 = 120;
@@ -122,13 +123,13 @@ pub struct Net {
     packets: BTreeMap<u64, Packet>,
     next: u64,
     /// Blocked replica links, as `(from, to)`.
-    cut: BTreeSet<(usize, usize)>,
+    cut_links: BTreeSet<(usize, usize)>,
     /// Extra delay in steps for each slow `(from, to)` link.
     slow: BTreeMap<(usize, usize), u64>,
     /// Isolated clients, with the step at which each isolation ends.
     isolated: BTreeMap<Actor, u64>,
     /// Whether fault injection has stopped.
-    calm: bool,
+    faults_stopped: bool,
     faults: Faults,
 }
 
@@ -142,8 +143,8 @@ impl Net {
 
     /// Stops all network faults.
     pub fn heal(&mut self) {
-        self.calm = true;
-        self.cut.clear();
+        self.faults_stopped = true;
+        self.cut_links.clear();
         self.slow.clear();
         self.isolated.clear();
     }
@@ -154,44 +155,47 @@ impl Net {
     }
 
     pub fn send(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
-        if !self.calm && rng.chance(self.faults.drop) {
+        if !self.faults_stopped && rng.chance(self.faults.drop) {
             return;
         }
         let link = match &packet {
-            Packet::Raft(message) => Some((slot_of(message.from), slot_of(message.to))),
+            Packet::Raft(message) => {
+                Some((replica_index_of(message.from), replica_index_of(message.to)))
+            }
             Packet::Full { from, to, .. } => Some((*from, *to)),
             // Clients use streams, so a frame arrives once or is lost with its stream.
-            Packet::Ask { .. } | Packet::Answer { .. } | Packet::Topology { .. } => None,
+            Packet::Request { .. } | Packet::Response { .. } | Packet::Topology { .. } => None,
             Packet::Frame { .. } | Packet::Broken { .. } => None,
-            // The control group's leader has no fixed location.
+            // These packets bypass link cuts, because the control group's leader is not located on
+            // any one node.
             Packet::Order { .. } | Packet::Report { .. } => None,
             Packet::Snapshot(_) | Packet::SnapshotSent { .. } => None,
         };
-        if link.is_some_and(|link| self.cut.contains(&link)) {
+        if link.is_some_and(|link| self.cut_links.contains(&link)) {
             return;
         }
         let client = match &packet {
-            Packet::Ask { from, .. } => Some(from),
-            Packet::Answer { to, .. } | Packet::Topology { to, .. } => Some(to),
+            Packet::Request { from, .. } => Some(from),
+            Packet::Response { to, .. } | Packet::Topology { to, .. } => Some(to),
             _ => None,
         };
         if client.is_some_and(|client| self.is_isolated(now, client)) {
             return;
         }
         let copy = match &packet {
-            Packet::Raft(message) if !self.calm && rng.chance(self.faults.duplicate) => {
+            Packet::Raft(message) if !self.faults_stopped && rng.chance(self.faults.duplicate) => {
                 Some(Packet::Raft(message.clone()))
             }
             _ => None,
         };
         let longer = link.and_then(|link| self.slow.get(&link)).copied();
-        let most = if self.calm {
-            DELAY_MAX_CALM
+        let max_delay = if self.faults_stopped {
+            HEALED_DELAY_MAX
         } else {
             self.faults.delay
         };
         for packet in [Some(packet), copy].into_iter().flatten() {
-            let at = now + rng.within(1, most) + longer.unwrap_or(0);
+            let at = now + rng.within(1, max_delay) + longer.unwrap_or(0);
             self.schedule(at, packet);
         }
     }
@@ -200,20 +204,20 @@ impl Net {
         self.isolated.get(client).is_some_and(|until| *until > now)
     }
 
-    /// Whether the Lease stream of a client breaks with its next frame.
-    pub fn breaks(&self, now: u64, rng: &mut Rng, client: Actor) -> bool {
-        let broken = !self.calm && rng.chance(self.faults.drop * FRAMES_PER_DROP);
+    /// Returns whether the Lease stream of `client` breaks when its next frame is sent.
+    pub fn should_break_stream(&self, now: u64, rng: &mut Rng, client: Actor) -> bool {
+        let broken = !self.faults_stopped && rng.chance(self.faults.drop * FRAMES_PER_DROP);
         broken || self.is_isolated(now, &client)
     }
 
     /// Sends a frame on an intact stream, with a delay but no loss.
     pub fn send_frame(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
-        let most = if self.calm {
-            DELAY_MAX_CALM
+        let max_delay = if self.faults_stopped {
+            HEALED_DELAY_MAX
         } else {
             self.faults.delay
         };
-        let at = now + rng.within(1, most);
+        let at = now + rng.within(1, max_delay);
         self.schedule(at, packet);
     }
 
@@ -224,7 +228,7 @@ impl Net {
         self.packets.insert(self.next, packet);
     }
 
-    /// The next packet that is due.
+    /// Removes and returns the next packet that is due at step `now`.
     pub fn receive(&mut self, now: u64) -> Option<Packet> {
         let &Reverse((at, number)) = self.queue.peek()?;
         if at > now {
@@ -236,8 +240,8 @@ impl Net {
 
     /// Creates a random partition, or heals all links.
     pub fn repartition(&mut self, rng: &mut Rng, replicas: usize) {
-        let healed = self.cut.is_empty();
-        self.cut.clear();
+        let healed = self.cut_links.is_empty();
+        self.cut_links.clear();
         if !healed && rng.one_in(2) {
             return;
         }
@@ -256,7 +260,7 @@ impl Net {
                     _ => (side >> from) & 1 != (side >> to) & 1,
                 };
                 if from != to && apart {
-                    self.cut.insert((from, to));
+                    self.cut_links.insert((from, to));
                 }
             }
         }

@@ -9,7 +9,7 @@ use crate::profile::Profile;
 pub struct Planted {
     /// A bug in the ordering of operations around Raft.
     #[cfg(feature = "planted-bugs")]
-    pub group: Option<replica::node::Mutation>,
+    pub group: Option<replica::node::PlantedBug>,
     /// A bug in the leader's decisions.
     #[cfg(feature = "planted-bugs")]
     pub leader: Option<leader::Mutation>,
@@ -30,7 +30,8 @@ pub struct Planted {
     pub release_live_segment: bool,
     /// A replica's state diverges, detectable only by comparing state digests.
     pub drift: bool,
-    /// A replica is destroyed as soon as the placement omits it, although it may still be a voter.
+    /// A replica is destroyed as soon as the desired placement omits it, although it may still be a
+    /// Raft voter.
     pub destroy_early: bool,
     /// A replica that returns to a node reuses its old peer ID.
     pub reuse_peers: bool,
@@ -76,7 +77,7 @@ pub enum Search {
 }
 
 impl Search {
-    /// The name that `mutants` prints.
+    /// Returns the name of this search strategy, as the `mutants` binary prints it.
     pub fn name(self) -> String {
         match self {
             Search::Seeds(profile) => profile.name(),
@@ -90,19 +91,19 @@ pub struct Bug {
     /// The name that `mutants` prints, and that `BUG=name` selects.
     pub name: &'static str,
     /// A short description.
-    pub what: &'static str,
-    /// Where the bug must be detected.
+    pub description: &'static str,
+    /// The profile or scenario that must detect the bug.
     pub search: Search,
     /// The switches that inject the bug.
     pub planted: Planted,
 }
 
 /// Returns the bugs in the simulator's own parts, which need no Cargo feature.
-pub fn own_bugs() -> Vec<Bug> {
+pub fn simulator_bugs() -> Vec<Bug> {
     let none = Planted::default();
     let bug = |name, what, profile, planted| Bug {
         name,
-        what,
+        description: what,
         search: Search::Seeds(profile),
         planted,
     };

@@ -13,9 +13,11 @@ pub enum Profile {
     Calm,
     /// Process and machine crashes, singly and all at once.
     Crashes,
-    /// Partitions in all shapes, slow links, loss, duplicates, reordering.
+    /// Network faults: partitions of all shapes, slow links, packet loss, duplication and
+    /// reordering.
     Network,
-    /// The real log over a disk that loses sectors, tears them, fails, fills, crawls and hangs.
+    /// The production write-ahead log on a disk that loses or tears sectors, returns errors, fills
+    /// up, slows down and hangs.
     Disk,
     /// Wall clock jumps, monotonic clock drift and process pauses.
     Clocks,
@@ -64,7 +66,8 @@ impl Profile {
     }
 }
 
-/// Fault rates. A value of N means one in N steps or events; 0 means never.
+/// Fault rates for a simulation run. A value of N means one in N simulation steps or events; 0
+/// means never.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     /// Per step: some links are cut, or all are healed.
@@ -115,19 +118,20 @@ pub struct Faults {
     pub switch_queue_node: u64,
     /// Per step and delivery node: the node is paused and later resumed.
     pub delivery_pause: u64,
-    /// Per step and delivery node: the node temporarily stops settling but keeps its lease session.
-    pub mute: u64,
-    /// Per next hop reply or connection: it takes up to a minute.
+    /// Per step and delivery node: the node temporarily stops reporting delivery results but keeps
+    /// its lease session.
+    pub withhold_settles: u64,
+    /// Per next hop reply or connection: the next hop takes up to a minute to respond.
     pub slow_host: u64,
-    /// Per settle response: the response is lost.
-    pub lost_answer: u64,
-    /// Per settle: the request is duplicated.
+    /// Per response to a settle (delivery result) request: the response is lost.
+    pub lost_settle_response: u64,
+    /// Per settle (delivery result) request: the request is sent twice.
     pub settle_twice: u64,
-    /// Per step and delivery node: an old settle is replayed.
+    /// Per step and delivery node: an old settle (delivery result) request is replayed.
     pub stale_settle: u64,
     /// Per step and delivery node: the node requests an immediate retry of deferred items.
     pub retry_items: u64,
-    /// Per keepalive: the node claims far more credit than it has.
+    /// Per flow-control credit message: the delivery node claims far more credit than it has.
     pub inflated_credit: u64,
     /// Per step and edge: the edge crashes and forgets its in-flight messages.
     pub edge_death: u64,
@@ -160,7 +164,7 @@ impl Faults {
             unreadable: 10,
             switch_queue_node: 300,
             slow_host: 10,
-            lost_answer: 6,
+            lost_settle_response: 6,
             ..Faults::default()
         };
         let real = profile == Profile::Churn && rng.one_in(4);
@@ -268,7 +272,7 @@ impl Faults {
                 crash: 600,
                 delivery_death: 400,
                 delivery_pause: 250,
-                mute: 300,
+                withhold_settles: 300,
                 settle_twice: 5,
                 stale_settle: 30,
                 retry_items: 100,

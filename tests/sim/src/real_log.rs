@@ -1,4 +1,5 @@
-//! The real log of a replica, over a disk in memory that loses and tears sectors, fails and fills.
+//! Runs a replica's production write-ahead log on an in-memory disk that can lose and tear sectors,
+//! return errors and fill up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,22 +8,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use queue::ClusterId;
-use replica::collect::Move;
+use replica::collect::BodyMove;
 use wal::{
     Location, Log, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RecoveredGroup,
     SimDisk, WriteError, WriteTask,
 };
 
-use crate::collecting::CollectorDriver;
+use crate::collector::CollectorDriver;
 use crate::disk::{CompletedWrite, DiskError, StoredEntry};
 use crate::replica::LiveEntry;
 use crate::rng::Rng;
 
 const DIR: &str = "/log";
 /// Size of a simulated disk in bytes: a few dozen segments.
-const CAPACITY: u64 = 6 << 20;
+const CAPACITY_BYTES: u64 = 6 << 20;
 /// Maximum entry size in bytes. Segments are the smallest that this allows, about 160 KiB.
-pub const ENTRY_MAX: u32 = 32 << 10;
+pub const ENTRY_BYTES_MAX: u32 = 32 << 10;
 /// Batch size in bytes. A burst of writes needs several batches.
 const BATCH_BYTES: usize = 8 << 10;
 
@@ -31,8 +32,8 @@ pub struct RealLog {
     /// The log's ID for the node's replica.
     group: u32,
     /// Whether garbage collection is enabled.
-    collects: bool,
-    collecting: Option<CollectorDriver>,
+    gc_enabled: bool,
+    collector: Option<CollectorDriver>,
     /// Bytes copied by the collector in earlier processes.
     copied: u64,
     open: Option<(LogWriter, LogReader)>,
@@ -48,10 +49,10 @@ impl RealLog {
     /// Creates an empty log. `group` is the log's ID for the node's replica.
     pub fn new(seed: u64, group: u32, collects: bool) -> RealLog {
         RealLog {
-            disk: SimDisk::new(CAPACITY, seed),
+            disk: SimDisk::new(CAPACITY_BYTES, seed),
             group,
-            collects,
-            collecting: None,
+            gc_enabled: collects,
+            collector: None,
             copied: 0,
             open: None,
             in_flight: Vec::new(),
@@ -64,7 +65,7 @@ impl RealLog {
         LogConfig {
             replicas: Some([self.group].into()),
             segment_bytes: 0,
-            max_entry_bytes: ENTRY_MAX,
+            max_entry_bytes: ENTRY_BYTES_MAX,
             batch_bytes: BATCH_BYTES,
             background: false,
             ..LogConfig::new(ClusterId([7; 16]), 7)
@@ -100,8 +101,8 @@ impl RealLog {
             _ => DiskError::InvariantViolated(format!("no start: {error}")),
         })?;
         self.disk.crash_after(u64::MAX);
-        self.collecting = self
-            .collects
+        self.collector = self
+            .gc_enabled
             .then(|| CollectorDriver::new(self.group, &writer, reader.clone(), live));
         self.open = Some((writer, reader));
         if let Some(damaged) = found.damaged.first() {
@@ -113,7 +114,8 @@ impl RealLog {
         Ok((group, std::mem::take(&mut self.in_flight)))
     }
 
-    /// Returns the completed writes, and the indexes of the tasks that found no space.
+    /// Writes `tasks` to the log. Returns the completed writes, and the indexes of the tasks that
+    /// found no space.
     pub fn write(
         &mut self,
         tasks: &[WriteTask],
@@ -152,7 +154,7 @@ impl RealLog {
     /// Marks the replica as removed, which makes its log data garbage.
     pub fn remove_replica(&mut self) {
         if let Some((writer, _)) = &mut self.open {
-            writer.set_group_state(self.group, REMOVED_REPLICA);
+            writer.set_truncation_point(self.group, REMOVED_REPLICA);
         }
     }
 
@@ -164,7 +166,7 @@ impl RealLog {
 
     /// Resets the log to a snapshot at startup, completing an installation that a crash
     /// interrupted.
-    pub fn begin_at(&mut self, begin: (u64, u64)) -> Result<(), DiskError> {
+    pub fn reset_to_snapshot(&mut self, begin: (u64, u64)) -> Result<(), DiskError> {
         let task = WriteTask {
             group: self.group,
             number: 0,
@@ -176,11 +178,11 @@ impl RealLog {
         let (_, left) = self.write(&[task])?;
         match left.is_empty() {
             true => Ok(()),
-            false => Err(DiskError::NoRoom),
+            false => Err(DiskError::NoSpace),
         }
     }
 
-    /// Writes a snapshot's bodies. They stay pinned until [`RealLog::installed`].
+    /// Writes a snapshot's bodies. They stay pinned until [`RealLog::on_snapshot_installed`].
     pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
@@ -193,7 +195,7 @@ impl RealLog {
         };
         let kept = writer.write_bodies(self.group, bodies);
         let locations = kept.map_err(|error| match error {
-            WriteError::NoSpace { .. } => DiskError::NoRoom,
+            WriteError::NoSpace { .. } => DiskError::NoSpace,
             WriteError::Fatal(_) if self.disk.is_down() => DiskError::PowerLoss,
             WriteError::Fatal(error) => DiskError::Failed(error.to_string()),
         })?;
@@ -203,8 +205,13 @@ impl RealLog {
     }
 
     /// Unpins a snapshot's bodies, once the durable state refers to them.
-    pub fn installed(&mut self, snapshot: u64, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
-        self.flushed(live, now_ms);
+    pub fn on_snapshot_installed(
+        &mut self,
+        snapshot: u64,
+        live: &BTreeMap<u64, LiveEntry>,
+        now_ms: u64,
+    ) {
+        self.on_flush(live, now_ms);
         if let Some((writer, _)) = &mut self.open {
             writer.segments().unpin(snapshot);
         }
@@ -212,11 +219,12 @@ impl RealLog {
 
     pub fn truncate(&mut self, truncated: (u64, u64)) {
         if let Some((writer, _)) = &mut self.open {
-            writer.set_group_state(self.group, truncated);
+            writer.set_truncation_point(self.group, truncated);
         }
     }
 
-    /// Releases unreferenced segments and writes the idle mark.
+    /// Releases unreferenced log segments and writes the durability marker that an idle log
+    /// records.
     pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
         let Some((writer, _)) = &mut self.open else {
             return Ok(());
@@ -238,7 +246,7 @@ impl RealLog {
 
     /// Runs one garbage collector step. Returns `true` if it made progress.
     pub fn collect(&mut self, now_ms: u64) -> Result<bool, DiskError> {
-        let Some(collecting) = &mut self.collecting else {
+        let Some(collecting) = &mut self.collector else {
             return Ok(false);
         };
         match collecting.step(now_ms) {
@@ -248,27 +256,27 @@ impl RealLog {
     }
 
     /// Takes the body moves that must be applied to the state.
-    pub fn moves(&mut self) -> Vec<Move> {
-        let collecting = self.collecting.as_mut();
-        collecting.map_or_else(Vec::new, CollectorDriver::moves)
+    pub fn take_moves(&mut self) -> Vec<BodyMove> {
+        let collecting = self.collector.as_mut();
+        collecting.map_or_else(Vec::new, CollectorDriver::take_moves)
     }
 
     /// Tells the collector that the state was flushed.
-    pub fn flushed(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
-        if let Some(collecting) = &mut self.collecting {
-            collecting.flushed(live, now_ms);
+    pub fn on_flush(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
+        if let Some(collecting) = &mut self.collector {
+            collecting.on_flush(live, now_ms);
         }
     }
 
     /// Returns the total bytes copied by the collector.
     pub fn copied(&self) -> u64 {
-        self.copied + self.collecting.as_ref().map_or(0, CollectorDriver::copied)
+        self.copied + self.collector.as_ref().map_or(0, CollectorDriver::copied)
     }
 
     /// Returns whether the disk is too full to accept mail.
     pub fn is_full(&self) -> bool {
         let open = self.open.as_ref();
-        open.is_some_and(|(writer, _)| writer.segments().disk().full)
+        open.is_some_and(|(writer, _)| writer.segments().disk_usage().full)
     }
 
     pub fn crash(&mut self, rng: &mut Rng, waiting: Vec<WriteTask>, power: bool, in_write: bool) {
@@ -277,14 +285,14 @@ impl RealLog {
             && let Some((writer, _)) = &mut self.open
         {
             self.disk.crash_after(rng.below(6));
-            // The outcome is never reported.
+            // Ignore the result: the process crashes before it could report the write.
             let _ = writer.write(&waiting);
         }
         // Even without a crash during a write, a task that ran out of space may be partly on disk.
         // Tasks left by a crash in `write` come first.
         self.in_flight.extend(waiting);
         self.open = None;
-        self.copied += self.collecting.take().map_or(0, |it| it.copied());
+        self.copied += self.collector.take().map_or(0, |it| it.copied());
         if power {
             self.disk.restart();
             self.crash_in_start = rng.one_in(4);
@@ -301,9 +309,9 @@ impl RealLog {
         }
     }
 
-    /// Fills `share` percent of the disk with unrelated data. `None` removes it.
-    pub fn fill(&mut self, share: Option<u64>) {
-        let taken = share.map_or(0, |percent| CAPACITY * percent / 100);
+    /// Fills `fill_percent` percent of the disk with unrelated data. `None` removes it.
+    pub fn fill(&mut self, fill_percent: Option<u64>) {
+        let taken = fill_percent.map_or(0, |percent| CAPACITY_BYTES * percent / 100);
         self.disk.set_foreign_bytes(taken);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use message::{Notify, Ulid};
 use proto::v1::{self, append_request::What};
-use queue::{Command, ItemId, LogEntry, RecipientId, Report};
+use queue::{Command, ItemId, LogEntry, QueuedDsn, RecipientId};
 
 use crate::duplicates::Deliveries;
 use crate::message::admission;
@@ -53,7 +53,7 @@ pub struct Recipients {
 
 impl Recipients {
     /// Records a request that an edge is about to send.
-    pub fn send(&mut self, id: Ulid, what: &What) {
+    pub fn record_request(&mut self, id: Ulid, what: &What) {
         match what {
             What::Chunk(chunk) => {
                 let chunks = self.chunks.entry(id).or_default();
@@ -66,7 +66,7 @@ impl Recipients {
                 let sent = SentMessage {
                     body: body.into(),
                     has_return_path: !facts.return_path.is_empty(),
-                    recipients: wanted(id, &facts),
+                    recipients: expected_recipients(id, &facts),
                 };
                 self.sent.insert(id, sent);
             }
@@ -121,8 +121,8 @@ impl Recipients {
     }
 
     /// Records the DSNs in a proposed entry. `data` is the entry's payload, which contains them.
-    pub fn compose(&mut self, facts: &LogEntry, data: &Bytes) {
-        let reports: Vec<&Report> = match &facts.command {
+    pub fn record_composed_dsns(&mut self, facts: &LogEntry, data: &Bytes) {
+        let reports: Vec<&QueuedDsn> = match &facts.command {
             Command::Settle(items) => items.iter().flat_map(|item| &item.reports).collect(),
             Command::ItemTimer(timer) => timer.reports.iter().collect(),
             Command::Report(report) => report.reports.iter().collect(),
@@ -139,19 +139,19 @@ impl Recipients {
     }
 
     /// Records a message's creation. A DSN counts as received by its sender from this point.
-    pub fn created(&mut self, id: Ulid) -> Result<(), String> {
+    pub fn record_created(&mut self, id: Ulid) -> Result<(), String> {
         let Some(parsed) = self.composed.get(&id).cloned() else {
             return Ok(());
         };
         for (address, action) in parsed.actions {
-            let heard = self
+            let counts = self
                 .dsn_counts
                 .entry((parsed.original_id, address.clone()))
                 .or_default();
             let count = match action.as_str() {
-                "failed" => &mut heard.failed,
-                "relayed" => &mut heard.relayed,
-                "delayed" => &mut heard.delayed,
+                "failed" => &mut counts.failed,
+                "relayed" => &mut counts.relayed,
+                "delayed" => &mut counts.delayed,
                 _ => return Err(format!("{id} says that {address} is {action}")),
             };
             *count += 1;
@@ -167,13 +167,13 @@ impl Recipients {
 
     /// Checks that each recipient of a finished message was delivered to, or reported in a DSN if
     /// requested.
-    pub fn finished(&self, id: Ulid, deliveries: &Deliveries) -> Result<(), String> {
+    pub fn check_finished(&self, id: Ulid, deliveries: &Deliveries) -> Result<(), String> {
         let Some(sent) = self.sent.get(&id) else {
             return Ok(());
         };
         for (recipient, wanted) in &sent.recipients {
-            let heard = self.dsn_counts.get(&(id, wanted.address.clone()));
-            let heard = heard.copied().unwrap_or_default();
+            let counts = self.dsn_counts.get(&(id, wanted.address.clone()));
+            let counts = counts.copied().unwrap_or_default();
             let notify = wanted.notify;
             let wants = [
                 notify.is_none_or(|notify| notify.failure),
@@ -182,20 +182,20 @@ impl Recipients {
             ];
             let [failure, success, delay] =
                 wants.map(|wants| usize::from(wants && sent.has_return_path));
-            let fits = match deliveries.taken(*recipient) {
+            let fits = match deliveries.acceptance_summary(*recipient) {
                 // The queue may have learned of the delivery too late, or never.
                 Some(taken) if taken.in_doubt => {
-                    heard.failed <= failure && heard.relayed <= success
+                    counts.failed <= failure && counts.relayed <= success
                 }
                 Some(taken) => {
-                    heard.failed == 0 && heard.relayed == success * usize::from(!taken.dsn_passed)
+                    counts.failed == 0 && counts.relayed == success * usize::from(!taken.dsn_passed)
                 }
-                None => heard.failed == failure && heard.relayed == 0,
+                None => counts.failed == failure && counts.relayed == 0,
             };
-            if !fits || heard.delayed > delay {
-                let taken = deliveries.taken(*recipient);
+            if !fits || counts.delayed > delay {
+                let taken = deliveries.acceptance_summary(*recipient);
                 return Err(format!(
-                    "{} of {id} is over: delivered {taken:?}, and of what its sender wants ({notify:?}) it was told {heard:?}",
+                    "{} of {id} is over: delivered {taken:?}, and of what its sender wants ({notify:?}) it was told {counts:?}",
                     wanted.address
                 ));
             }
@@ -204,7 +204,10 @@ impl Recipients {
     }
 }
 
-fn wanted(id: Ulid, facts: &v1::MessageFacts) -> BTreeMap<RecipientId, ExpectedRecipient> {
+fn expected_recipients(
+    id: Ulid,
+    facts: &v1::MessageFacts,
+) -> BTreeMap<RecipientId, ExpectedRecipient> {
     let mut all = BTreeMap::new();
     for (item, number) in facts.items.iter().zip(0..) {
         let item_id = ItemId {

@@ -7,22 +7,24 @@ use bytes::Bytes;
 use queue::{Effect, MemoryRows, Record, RecordBatch, RecordWrite, RecordsOutcome, Rows};
 
 use crate::net::{Actor, Call};
-use crate::world::World;
+use crate::world::Simulation;
 
-/// Steps between two batches, on average.
+/// Average number of simulation steps between record batches.
 const WRITE_INTERVAL: u64 = 40;
 /// Number of distinct keys. Small, so that writes conflict and one entry can remove all expired
 /// records.
 const KEYS: u64 = 8;
 
-impl World {
-    /// Writes a random batch without checking the active version. The leader must reject writes
-    /// that come too early.
+impl Simulation {
+    /// Randomly writes a batch of records without checking the active state machine version. The
+    /// leader must reject writes until that version supports records.
     pub fn write_records(&mut self) {
         if !self.faults.versions || self.no_new_mail || !self.rng.one_in(WRITE_INTERVAL) {
             return;
         }
-        let Some(k) = (0..self.replicas.len()).find(|&k| self.is_ready_leader(k)) else {
+        let Some(replica_idx) =
+            (0..self.replicas.len()).find(|&replica_idx| self.is_ready_leader(replica_idx))
+        else {
             return;
         };
         let count = 1 + self.rng.below(3);
@@ -30,12 +32,12 @@ impl World {
             writes: (0..count).map(|_| self.random_write()).collect(),
             events: Vec::new(),
         };
-        self.note(|| format!("a client asks {}: {batch:?}", k + 1));
+        self.log_trace(|| format!("a client asks {}: {batch:?}", replica_idx + 1));
         let full = self.majority_full();
-        let request = self.replicas[k]
+        let request = self.replicas[replica_idx]
             .serving
             .register_request(Actor::Admin, Call::Act);
-        self.with_leader(k, |leader, cx| {
+        self.with_leader(replica_idx, |leader, cx| {
             leader.write_records(batch, request, full, cx)
         });
     }
@@ -57,11 +59,11 @@ impl World {
     }
 }
 
-/// The records as a plain map.
+/// The reference model of the queue's key-value records, kept as a plain map.
 #[derive(Default)]
 pub struct Records {
     live: BTreeMap<Bytes, Record>,
-    /// The keys as a watcher knows them.
+    /// The set of keys that a watcher would derive from the change notifications.
     watched: BTreeSet<Bytes>,
     /// Revisions of the batches that took effect.
     pub applied: BTreeSet<u64>,
@@ -72,7 +74,7 @@ impl Records {
         self.live.get(key).map_or(0, |record| record.revision)
     }
 
-    /// Compares the effects of a batch, and the rows after it, with the model.
+    /// Checks the effects of a record batch, and the stored records after it, against the model.
     pub fn check(
         &mut self,
         index: u64,

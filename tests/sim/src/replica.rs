@@ -1,5 +1,5 @@
-//! One queue node of the simulation: a real `Group`, a simulated disk, rows in memory, and the
-//! leader of its shard.
+//! One simulated queue node: a production Raft `Group`, a simulated disk, in-memory queue state,
+//! and the shard leader logic.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use leader::placement::HostedReplica;
 use queue::MemoryRows;
 use queue::control::log_group;
-use replica::node::{Committed, Group, GroupConfig, Limits, Membership};
+use replica::node::{CommittedEntry, Group, GroupConfig, Limits, Membership};
 use replica::storage::{CacheBudget, GroupLog, LogGapError};
 use wal::{HardState, Location};
 
@@ -17,7 +17,7 @@ use crate::planted::Planted;
 use crate::profile::Faults;
 use crate::real_log::RealLog;
 use crate::rng::Rng;
-use crate::serve::{ServingState, retry};
+use crate::serve::{ServingState, fast_retry_policy};
 use crate::snapshots::Snapshots;
 
 /// Per-seed replica settings, small enough that a short run reaches every limit.
@@ -26,10 +26,10 @@ pub struct Knobs {
     pub limits: Limits,
     pub cache_bytes: usize,
     /// The apply worker runs once in this many steps, on average.
-    pub apply_pause: u64,
-    pub flush_state_pause: u64,
+    pub apply_interval: u64,
+    pub flush_state_interval: u64,
     /// Retry and expiry policy for mail.
-    pub retry: queue::retry::Policy,
+    pub retry: queue::retry::RetryPolicy,
 }
 
 impl Knobs {
@@ -54,11 +54,11 @@ impl Knobs {
         Knobs {
             limits,
             cache_bytes: pick(rng, [0, 4096, 1 << 20]) as usize,
-            apply_pause: pick(rng, [1, 2, 6]),
-            flush_state_pause: pick(rng, [40, 150, 400]),
+            apply_interval: pick(rng, [1, 2, 6]),
+            flush_state_interval: pick(rng, [40, 150, 400]),
             retry: {
                 let lifetime_ms = pick(rng, [DAYS_5, DAYS_5, 36_000]);
-                retry(lifetime_ms, rng.one_in(8).then_some(30_000))
+                fast_retry_policy(lifetime_ms, rng.one_in(8).then_some(30_000))
             },
         }
     }
@@ -77,7 +77,7 @@ pub struct FlushedState {
     pub rows: MemoryRows,
     pub applied: u64,
     pub live: BTreeMap<u64, LiveEntry>,
-    /// The members as of the applied index.
+    /// The Raft membership as of the applied index.
     pub members: Membership,
     /// Index and term of the last snapshot that was installed.
     pub installed: Option<(u64, u64)>,
@@ -87,7 +87,7 @@ pub struct Replica {
     pub peer: u64,
     /// The last index on disk at startup. Entries up to it are read from disk when applied.
     pub replays_to: u64,
-    /// `None`: the process is down.
+    /// The Raft group, or `None` while the process is down.
     pub group: Option<Group>,
     pub disk: Disk,
     pub rows: MemoryRows,
@@ -95,31 +95,31 @@ pub struct Replica {
     pub supported_version: u32,
     pub applied: u64,
     /// Locations of the entries with live bodies, by index.
-    pub live: BTreeMap<u64, LiveEntry>,
+    pub live_entries: BTreeMap<u64, LiveEntry>,
     /// The state store as of its last flush.
     pub flushed: FlushedState,
-    /// Membership as of the applied index. `conf` has the later changes.
+    /// Membership as of the applied index. `pending_memberships` has the later changes.
     pub members: Membership,
-    pub conf: BTreeMap<u64, Membership>,
+    pub pending_memberships: BTreeMap<u64, Membership>,
     /// The latest membership emitted by the Raft group.
     pub latest_members: Option<Membership>,
     /// The replica that is durably assigned to the node, if any.
     pub hosted: Option<HostedReplica>,
     /// Log IDs of the node's former replicas.
-    pub gone: BTreeSet<u32>,
+    pub former_replica_ids: BTreeSet<u32>,
     /// Process generation, incremented at each restart.
-    pub process: u64,
+    pub process_generation: u64,
     /// Highest control group term seen in a placement order since startup.
-    pub steer_term: u64,
+    pub control_term: u64,
     pub snapshots: Snapshots,
-    pub to_apply: VecDeque<Committed>,
+    pub to_apply: VecDeque<CommittedEntry>,
     pub fetching: VecDeque<(u64, Vec<replica::node::FetchEntry>)>,
     pub down_until: u64,
     /// The process is paused until this step.
     pub paused_until: u64,
     pub slow_until: u64,
     /// A slow disk flushes once in this many steps.
-    pub slow_by: u64,
+    pub slow_flush_interval: u64,
     /// The disk hangs until this step.
     pub hung_until: u64,
     /// Unrelated data fills the disk until this step.
@@ -127,8 +127,8 @@ pub struct Replica {
     /// The disk-full status last reported to peers.
     pub reported_full: bool,
     /// The step since which a write has been blocked on a full disk.
-    pub no_room_since: Option<u64>,
-    /// Its disk failed; the process never starts again.
+    pub out_of_space_since: Option<u64>,
+    /// Whether the node has stopped permanently, because its disk failed or it was removed.
     pub dead: bool,
     pub next_tick: u64,
     /// Clock speed, in thousandths of a step per step.
@@ -149,7 +149,7 @@ impl Replica {
         let seed = rng.next();
         let mut disk = Disk::default();
         let group = log_group(GROUP, peer);
-        disk.real = faults
+        disk.real_log = faults
             .real_log
             .then(|| RealLog::new(seed, group, faults.collect));
         Replica {
@@ -160,33 +160,33 @@ impl Replica {
             supported_version: queue::version::NEWEST,
             applied: 0,
             replays_to: 0,
-            live: BTreeMap::new(),
+            live_entries: BTreeMap::new(),
             flushed: FlushedState {
                 members: members.clone(),
                 ..FlushedState::default()
             },
             members: members.clone(),
-            conf: BTreeMap::new(),
+            pending_memberships: BTreeMap::new(),
             latest_members: None,
             hosted: members.voters.contains(&peer).then_some(HostedReplica {
                 peer,
                 created_at_version: 0,
                 leaving: false,
             }),
-            gone: BTreeSet::new(),
-            process: 1,
-            steer_term: 0,
+            former_replica_ids: BTreeSet::new(),
+            process_generation: 1,
+            control_term: 0,
             snapshots: Snapshots::default(),
             to_apply: VecDeque::new(),
             fetching: VecDeque::new(),
             down_until: 0,
             paused_until: 0,
             slow_until: 0,
-            slow_by: 30,
+            slow_flush_interval: 30,
             hung_until: 0,
             full_until: 0,
             reported_full: false,
-            no_room_since: None,
+            out_of_space_since: None,
             dead: false,
             next_tick: 0,
             clock_rate: rng.within(1000 - faults.drift, 1000 + faults.drift),
@@ -225,7 +225,7 @@ impl Replica {
         planted: &Planted,
         rng: &mut Rng,
     ) -> Result<(), DiskError> {
-        let mut found = self.disk.recovered(rng, &self.flushed.live)?;
+        let mut found = self.disk.recover(rng, &self.flushed.live)?;
         if let Some(begin) = self.flushed.installed
             && begin.0 == self.flushed.applied
             && !planted.half_installed
@@ -248,7 +248,7 @@ impl Replica {
         FlushedState {
             rows: self.rows,
             applied: self.applied,
-            live: self.live,
+            live: self.live_entries,
             members: self.members,
             ..
         } = self.flushed.clone();
@@ -269,16 +269,16 @@ impl Replica {
     pub fn crash(&mut self, until: u64, rng: &mut Rng, power: bool, in_write: bool) {
         self.group = None;
         self.disk.crash(rng, power, in_write);
-        self.no_room_since = None;
+        self.out_of_space_since = None;
         self.reported_full = false;
         self.peer_wall_clocks.clear();
         self.paused_until = 0;
         self.to_apply.clear();
-        self.conf.clear();
+        self.pending_memberships.clear();
         self.latest_members = None;
         self.snapshots = Snapshots::default();
-        self.process += 1;
-        self.steer_term = 0;
+        self.process_generation += 1;
+        self.control_term = 0;
         self.fetching.clear();
         self.serving = ServingState::default();
         self.down_until = until;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use leader::ShardRows;
 use message::{Destination, Ulid};
 use queue::{
-    DestinationCounts, DueKey, Finished, ForgetKey, InFlight, Item, ItemId, LeaseSession,
+    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, InFlight, Item, ItemId, LeaseSession,
     LeaseSessionId, MemoryRows, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,
     ShardState, Table, TimerKey, Upload,
 };
@@ -53,11 +53,11 @@ impl Rows for RowsWithLocations<'_> {
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
         self.rows.destinations()
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished> {
+    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
         self.rows.finished()
     }
-    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()> {
-        self.rows.forgets()
+    fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
+        self.rows.dedupe_expiries()
     }
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
         self.rows.uploads()

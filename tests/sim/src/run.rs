@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::planted::{Bug, Planted, Search};
 use crate::profile::Profile;
-use crate::world::{Outcome, World};
+use crate::world::{Outcome, Simulation};
 
 thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
@@ -20,7 +20,7 @@ thread_local! {
 /// Runs one seed. A panic, including one in raft-rs, counts as a failure.
 pub fn run(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Result<Outcome, String> {
     catch_panic(planted, trace, || {
-        World::new(seed, profile, planted, trace).run(profile.chaos_steps())
+        Simulation::new(seed, profile, planted, trace).run(profile.chaos_steps())
     })
 }
 
@@ -32,7 +32,7 @@ fn run_scenario(scenario: fn(), planted: Planted, trace: bool) -> Result<(), Str
     })
 }
 
-/// Turns a panic of `work` into an error, and removes the bugs that it planted.
+/// Runs `work`, converts a panic into an error, and then disables the injected bugs.
 fn catch_panic<T>(
     planted: Planted,
     trace: bool,
@@ -68,7 +68,7 @@ pub fn env_number(variable: &str) -> Option<u64> {
 }
 
 /// The results of running many seeds of one profile.
-pub struct Batch {
+pub struct SeedResults {
     /// The profile that was run.
     pub profile: Profile,
     /// Number of seeds run.
@@ -79,14 +79,14 @@ pub struct Batch {
     pub failures: BTreeMap<u64, String>,
 }
 
-impl Batch {
+impl SeedResults {
     /// Sums a counter over all passing seeds.
     pub fn sum(&self, counter: fn(&Outcome) -> u64) -> u64 {
         self.outcomes.iter().map(counter).sum()
     }
 }
 
-impl fmt::Display for Batch {
+impl fmt::Display for SeedResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.profile.name();
         let [died, lost, ran_out] = [0, 1, 2].map(|at| {
@@ -108,7 +108,7 @@ impl fmt::Display for Batch {
             self.sum(|outcome| outcome.recycled),
             self.sum(|outcome| outcome.copied),
             self.sum(|outcome| outcome.dead),
-            self.sum(|outcome| outcome.moves),
+            self.sum(|outcome| outcome.placement_changes),
             self.sum(|outcome| outcome.snapshots),
         )?;
         for (seed, error) in self.failures.iter().take(10) {
@@ -122,7 +122,7 @@ impl fmt::Display for Batch {
 }
 
 /// Runs `seeds` seeds from `first` on, on all cores.
-pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
+pub fn run_all(profile: Profile, first: u64, seeds: u64) -> SeedResults {
     let next = AtomicU64::new(first);
     let outcomes = Mutex::new(Vec::new());
     let failures = Mutex::new(BTreeMap::new());
@@ -149,7 +149,7 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
             });
         }
     });
-    Batch {
+    SeedResults {
         profile,
         seeds,
         outcomes: outcomes.into_inner(),

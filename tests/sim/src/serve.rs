@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use leader::{
     Answer, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    PendingHeaderRead, Policy, Streams,
+    LeaseStreams, PendingHeaderRead, Policy,
 };
 use leader::{BodyPiece, ProposalFailure, ReportSettings, RequestId, Ticket, UnreadableBody};
 use proto::v1::{AppendOutcome, SettleOutcome};
-use queue::retry::Policy as Retry;
+use queue::retry::RetryPolicy as Retry;
 use queue::version::NEWEST;
 use queue::{LogEntry, Rows};
 use resource::DsnSenderDomains;
 
-use crate::churn::{GROUP, slot_of};
-use crate::net::{Actor, Ask, Call, Packet};
+use crate::churn::{GROUP, replica_index_of};
+use crate::net::{Actor, Call, ClientRequest, Packet};
 use crate::rows::RowsWithLocations;
-use crate::world::{STEP_MS, World};
+use crate::world::{STEP_MS, Simulation};
 
-/// The only shard.
+/// ID of the only shard in the simulation.
 pub const SHARD: u32 = GROUP - 1;
 
 /// The leader runs once in this many steps, batching input as a busy node would.
@@ -36,7 +36,7 @@ const BODY_CACHE_BYTES: usize = 2 << 10;
 pub struct ServingState {
     /// Set while the replica is the leader.
     pub leader: Option<Leader>,
-    pub streams: Streams,
+    pub streams: LeaseStreams,
     pub bodies: BodyCache,
     /// The client and call ID of each pending request.
     requests: BTreeMap<RequestId, (Actor, Call)>,
@@ -48,26 +48,26 @@ pub struct ServingState {
     /// Proposals that are committed but not applied, by index.
     pub by_index: BTreeMap<u64, Ticket>,
     /// Pending header reads, needed to compose DSNs.
-    headers: VecDeque<(PendingHeaderRead, Vec<BodyPiece>)>,
+    pending_header_reads: VecDeque<(PendingHeaderRead, Vec<BodyPiece>)>,
     /// Leased items whose body could not be read.
     pub(super) unreadable: VecDeque<UnreadableBody>,
-    numbers: Arc<AtomicU64>,
+    ticket_counter: Arc<AtomicU64>,
 }
 
 impl Default for ServingState {
     fn default() -> ServingState {
         ServingState {
             leader: None,
-            streams: Streams::default(),
+            streams: LeaseStreams::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
             requests: BTreeMap::new(),
             last_request: 0,
             at_commit: BTreeMap::new(),
             tickets: BTreeMap::new(),
             by_index: BTreeMap::new(),
-            headers: VecDeque::new(),
+            pending_header_reads: VecDeque::new(),
             unreadable: VecDeque::new(),
-            numbers: Arc::default(),
+            ticket_counter: Arc::default(),
         }
     }
 }
@@ -86,32 +86,32 @@ impl ServingState {
     }
 }
 
-impl World {
+impl Simulation {
     /// Handles a change of the replica's Raft role.
-    pub fn change_role(&mut self, k: usize, leads: bool, term: u64) {
-        let serving = &self.replicas[k].serving;
-        let same = |leader: &Leader| leads && leader.term == term;
+    pub fn change_role(&mut self, replica_idx: usize, is_leader: bool, term: u64) {
+        let serving = &self.replicas[replica_idx].serving;
+        let same = |leader: &Leader| is_leader && leader.term == term;
         if serving.leader.as_ref().is_some_and(same) {
             return;
         }
-        let address = self.leader_address(k);
-        let serving = &mut self.replicas[k].serving;
+        let address = self.leader_address(replica_idx);
+        let serving = &mut self.replicas[replica_idx].serving;
         if let Some(former) = serving.leader.take() {
             let mut out = LeaderOutput::default();
             former.step_down(&address, &mut serving.streams, &mut out);
             serving.streams.leader_changed(SHARD, &mut out);
             serving.by_index.clear();
-            self.dispatch_output(k, out);
+            self.dispatch_output(replica_idx, out);
         }
-        if !leads {
+        if !is_leader {
             return;
         }
         let settings = ReportSettings {
             reports: DsnSenderDomains::named("queue.example"),
             ..ReportSettings::default()
         };
-        let (now, seed) = (self.instant(k), self.rng.next());
-        let replica = &mut self.replicas[k];
+        let (now, seed) = (self.instant(replica_idx), self.rng.next());
+        let replica = &mut self.replicas[replica_idx];
         let config = LeaderConfig {
             group: GROUP,
             term,
@@ -122,7 +122,7 @@ impl World {
             applied: replica.applied,
             awaits_policy: false,
             seed,
-            tickets: replica.serving.numbers.clone(),
+            tickets: replica.serving.ticket_counter.clone(),
         };
         let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
         let leader = Leader::elected(config, wall, &others, now);
@@ -130,32 +130,32 @@ impl World {
     }
 
     /// Returns whether the replica is the leader and has applied an entry of its own term.
-    pub fn is_ready_leader(&self, k: usize) -> bool {
-        let leader = self.replicas[k].serving.leader.as_ref();
+    pub fn is_ready_leader(&self, replica_idx: usize) -> bool {
+        let leader = self.replicas[replica_idx].serving.leader.as_ref();
         leader.is_some_and(Leader::is_ready)
     }
 
-    /// A replica's monotonic clock.
-    fn instant(&self, k: usize) -> Instant {
-        self.origin + Duration::from_millis(self.replicas[k].clock(self.now) * STEP_MS)
+    /// Returns the current time on a replica's monotonic clock.
+    fn instant(&self, replica_idx: usize) -> Instant {
+        self.origin + Duration::from_millis(self.replicas[replica_idx].clock(self.now) * STEP_MS)
     }
 
     /// Calls `f` with the replica's leader and executes the output. Returns `false` if the replica
     /// is not the leader.
     pub fn with_leader(
         &mut self,
-        k: usize,
+        replica_idx: usize,
         f: impl FnOnce(&mut Leader, &mut LeaderContext<'_, RowsWithLocations<'_>>),
     ) -> bool {
-        let now = self.instant(k);
-        let replica = &mut self.replicas[k];
+        let now = self.instant(replica_idx);
+        let replica = &mut self.replicas[replica_idx];
         let Some(leader) = replica.serving.leader.as_mut() else {
             return false;
         };
         let mut out = LeaderOutput::default();
         let mut rows = RowsWithLocations {
             rows: &mut replica.rows,
-            live: &replica.live,
+            live: &replica.live_entries,
         };
         let mut cx = LeaderContext {
             rows: &mut rows,
@@ -165,37 +165,41 @@ impl World {
             out: &mut out,
         };
         f(leader, &mut cx);
-        self.dispatch_output(k, out);
+        self.dispatch_output(replica_idx, out);
         true
     }
 
     /// Runs the leader's periodic work and passes it the results of disk reads.
-    pub fn run_leader(&mut self, k: usize) {
-        while let Some(what) = self.replicas[k].serving.unreadable.pop_front() {
+    pub fn run_leader(&mut self, replica_idx: usize) {
+        while let Some(what) = self.replicas[replica_idx].serving.unreadable.pop_front() {
             let id = what.id;
-            if !self.with_leader(k, |leader, cx| leader.handle_unreadable_body(what, cx)) {
-                let streams = &mut self.replicas[k].serving.streams;
+            if !self.with_leader(replica_idx, |leader, cx| {
+                leader.handle_unreadable_body(what, cx)
+            }) {
+                let streams = &mut self.replicas[replica_idx].serving.streams;
                 streams.refund(id.stream, id.bytes);
             }
         }
-        if self.replicas[k].serving.leader.is_none() || !self.rng.one_in(LEADER_RUN_INTERVAL) {
+        if self.replicas[replica_idx].serving.leader.is_none()
+            || !self.rng.one_in(LEADER_RUN_INTERVAL)
+        {
             return;
         }
         let versions = self
             .replicas
             .iter()
             .map(|replica| replica.supported_version);
-        let members_know = versions.min().unwrap_or(NEWEST);
+        let min_supported_version = versions.min().unwrap_or(NEWEST);
         let environment = Environment {
             slept_ms: 0,
-            voters_supported_version: members_know,
+            voters_supported_version: min_supported_version,
         };
         if self.rng.one_in(2) {
-            self.read_headers(k);
+            self.read_headers(replica_idx);
         }
-        let replica = &self.replicas[k];
+        let replica = &self.replicas[replica_idx];
         let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
-        self.with_leader(k, |leader, cx| {
+        self.with_leader(replica_idx, |leader, cx| {
             leader.run(environment, cx);
             if leader.is_clock_check_due(cx.now) {
                 leader.check_clock(wall, &others, cx.now);
@@ -203,31 +207,41 @@ impl World {
         });
     }
 
-    fn read_headers(&mut self, k: usize) {
-        while let Some((pending, pieces)) = self.replicas[k].serving.headers.pop_front() {
+    fn read_headers(&mut self, replica_idx: usize) {
+        while let Some((pending, pieces)) = self.replicas[replica_idx]
+            .serving
+            .pending_header_reads
+            .pop_front()
+        {
             // If the header is unreadable, the DSN is sent without it.
-            let header = self.read_pieces(k, &pieces).unwrap_or_default();
+            let header = self.read_pieces(replica_idx, &pieces).unwrap_or_default();
             let request = match &pending {
                 PendingHeaderRead::Settle(_, request) => Some(*request),
                 PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) => None,
             };
-            let goes_on = self.with_leader(k, |leader, cx| {
-                leader.header_read(pending, &header, cx);
+            let goes_on = self.with_leader(replica_idx, |leader, cx| {
+                leader.on_header_read(pending, &header, cx);
             });
             if let Some(request) = request.filter(|_| !goes_on) {
-                self.replicas[k].serving.requests.remove(&request);
+                self.replicas[replica_idx].serving.requests.remove(&request);
             }
         }
     }
 
     /// Reads body bytes from the log, subject to injected read failures.
-    pub(super) fn read_pieces(&mut self, k: usize, pieces: &[BodyPiece]) -> Option<Bytes> {
+    pub(super) fn read_pieces(
+        &mut self,
+        replica_idx: usize,
+        pieces: &[BodyPiece],
+    ) -> Option<Bytes> {
         if !self.faults_stopped && self.rng.chance(self.faults.unreadable) {
             return None;
         }
         let mut all = Vec::new();
         for piece in pieces {
-            let stored = self.replicas[k].disk.read(piece.index, piece.location)?;
+            let stored = self.replicas[replica_idx]
+                .disk
+                .read(piece.index, piece.location)?;
             let (from, length) = (piece.offset as usize, piece.length as usize);
             all.extend_from_slice(stored.data.get(from..from + length)?);
         }
@@ -235,12 +249,12 @@ impl World {
     }
 
     /// Checks and dispatches a leader's output.
-    fn dispatch_output(&mut self, k: usize, out: LeaderOutput) {
-        if let Err(error) = self.check_leader_output(k, &out) {
+    fn dispatch_output(&mut self, replica_idx: usize, out: LeaderOutput) {
+        if let Err(error) = self.check_leader_output(replica_idx, &out) {
             self.failure = Some(error);
         }
-        let serving = &mut self.replicas[k].serving;
-        serving.headers.extend(out.reads);
+        let serving = &mut self.replicas[replica_idx].serving;
+        serving.pending_header_reads.extend(out.reads);
         serving.at_commit.extend(out.at_commit);
         for mut proposal in out.proposals {
             // The simulated log stores a command's index instead of its encoding, so that entries
@@ -252,26 +266,28 @@ impl World {
                     return self.failure = Some(text);
                 }
             };
-            self.model.recipients.compose(&facts, &proposal.data);
+            self.model
+                .recipients
+                .record_composed_dsns(&facts, &proposal.data);
             let number = self.commands.len() as u64;
             self.commands.push(facts);
             proposal.context = Bytes::copy_from_slice(&number.to_be_bytes());
             let context = proposal.context.clone();
-            let tickets = &mut self.replicas[k].serving.tickets;
+            let tickets = &mut self.replicas[replica_idx].serving.tickets;
             tickets.insert(proposal.ticket, context);
-            self.proposals[k].push(proposal);
+            self.proposals[replica_idx].push(proposal);
         }
         for (request, answer) in out.answers {
-            self.answer_request(k, request, answer);
+            self.answer_request(replica_idx, request, answer);
         }
         for (stream, event) in out.events {
-            self.send_to_delivery(k, stream, event);
+            self.send_to_delivery(replica_idx, stream, event);
         }
     }
 
-    fn answer_request(&mut self, k: usize, request: RequestId, answer: Answer) {
-        match self.replicas[k].serving.requests.remove(&request) {
-            Some((to, call)) => self.answer(to, call, answer),
+    fn answer_request(&mut self, replica_idx: usize, request: RequestId, answer: Answer) {
+        match self.replicas[replica_idx].serving.requests.remove(&request) {
+            Some((to, call)) => self.send_response(to, call, answer),
             None => {
                 let text = format!("{answer:?} answers request {request}, for which nobody waits");
                 self.failure = Some(text);
@@ -280,34 +296,34 @@ impl World {
     }
 
     /// Responds to a request that was waiting for its proposal to commit.
-    pub fn answer_at_commit(&mut self, k: usize, ticket: Ticket) {
-        if let Some(request) = self.replicas[k].serving.at_commit.remove(&ticket) {
+    pub fn answer_at_commit(&mut self, replica_idx: usize, ticket: Ticket) {
+        if let Some(request) = self.replicas[replica_idx].serving.at_commit.remove(&ticket) {
             let created = Answer::Append(AppendOutcome::Created, String::new());
-            self.answer_request(k, request, created);
+            self.answer_request(replica_idx, request, created);
         }
     }
 
     /// Handles a proposal that failed or whose outcome is unknown.
-    pub fn fail_proposal(&mut self, k: usize, ticket: Ticket, reason: ProposalFailure) {
-        let address = self.leader_address(k);
-        let serving = &mut self.replicas[k].serving;
+    pub fn fail_proposal(&mut self, replica_idx: usize, ticket: Ticket, reason: ProposalFailure) {
+        let address = self.leader_address(replica_idx);
+        let serving = &mut self.replicas[replica_idx].serving;
         serving.tickets.remove(&ticket);
         if let Some(request) = serving.at_commit.remove(&ticket) {
             let outcome = reason.append_outcome();
             let answer = Answer::Append(outcome, address.clone());
-            self.answer_request(k, request, answer);
+            self.answer_request(replica_idx, request, answer);
         }
         let mut out = LeaderOutput::default();
-        if let Some(leader) = self.replicas[k].serving.leader.as_mut() {
+        if let Some(leader) = self.replicas[replica_idx].serving.leader.as_mut() {
             leader.fail_proposal(ticket, reason, &address, &mut out);
         }
-        self.dispatch_output(k, out);
+        self.dispatch_output(replica_idx, out);
     }
 
-    /// Hands the proposals of this step over in one batch.
-    pub fn flush_proposals(&mut self, k: usize) {
-        let batch = std::mem::take(&mut self.proposals[k]);
-        if let Some(group) = self.replicas[k].group.as_mut()
+    /// Submits the proposals of the current simulation step to the Raft group in one batch.
+    pub fn flush_proposals(&mut self, replica_idx: usize) {
+        let batch = std::mem::take(&mut self.proposals[replica_idx]);
+        if let Some(group) = self.replicas[replica_idx].group.as_mut()
             && !batch.is_empty()
         {
             group.handle(replica::node::Input::Propose(batch));
@@ -316,9 +332,12 @@ impl World {
 
     /// Returns the known leader's replica index as an address for clients. Empty if the leader is
     /// unknown or is this replica.
-    pub(super) fn leader_address(&self, k: usize) -> String {
-        let leader = match &self.replicas[k].group {
-            Some(group) => group.leader().map(slot_of).filter(|&leader| leader != k),
+    pub(super) fn leader_address(&self, replica_idx: usize) -> String {
+        let leader = match &self.replicas[replica_idx].group {
+            Some(group) => group
+                .leader()
+                .map(replica_index_of)
+                .filter(|&leader| leader != replica_idx),
             None => self.gossiped_leader(),
         };
         leader.map(|leader| leader.to_string()).unwrap_or_default()
@@ -327,36 +346,45 @@ impl World {
     /// Returns the leader as a node without a replica would learn it from other nodes. During
     /// faults this is `None`, the harder case.
     fn gossiped_leader(&self) -> Option<usize> {
-        let term = |&k: &usize| Some(self.replicas[k].group.as_ref()?.status().term);
-        let leaders =
-            (0..self.replicas.len()).filter(|&k| self.faults_stopped && self.is_ready_leader(k));
+        let term =
+            |&replica_idx: &usize| Some(self.replicas[replica_idx].group.as_ref()?.status().term);
+        let leaders = (0..self.replicas.len())
+            .filter(|&replica_idx| self.faults_stopped && self.is_ready_leader(replica_idx));
         leaders.max_by_key(term)
     }
 
     /// Handles a request on an Append or Settle stream.
-    pub fn handle_request(&mut self, from: Actor, k: usize, call: Call, ask: Ask) {
-        let replica = &self.replicas[k];
+    pub fn handle_request(
+        &mut self,
+        from: Actor,
+        replica_idx: usize,
+        call: Call,
+        ask: ClientRequest,
+    ) {
+        let replica = &self.replicas[replica_idx];
         if replica.group.is_none() && replica.hosted.is_some() {
             return;
         }
         if replica.serving.leader.is_none() {
-            let address = self.leader_address(k);
+            let address = self.leader_address(replica_idx);
             let answer = match ask {
-                Ask::Append(_) => Answer::Append(AppendOutcome::NotLeader, address),
-                Ask::Settle(_) => Answer::Settle(SettleOutcome::NotLeader, address),
+                ClientRequest::Append(_) => Answer::Append(AppendOutcome::NotLeader, address),
+                ClientRequest::Settle(_) => Answer::Settle(SettleOutcome::NotLeader, address),
             };
-            return self.answer(from, call, answer);
+            return self.send_response(from, call, answer);
         }
         let full = self.majority_full();
-        let request = self.replicas[k].serving.register_request(from, call);
-        self.with_leader(k, |leader, cx| match ask {
-            Ask::Append(what) => leader.append(what, request, full, cx),
-            Ask::Settle(item) => leader.decide_settle(*item, request, cx),
+        let request = self.replicas[replica_idx]
+            .serving
+            .register_request(from, call);
+        self.with_leader(replica_idx, |leader, cx| match ask {
+            ClientRequest::Append(what) => leader.append(what, request, full, cx),
+            ClientRequest::Settle(item) => leader.decide_settle(*item, request, cx),
         });
     }
 
     /// Sends a response. A successful append is recorded as acknowledged.
-    fn answer(&mut self, to: Actor, call: Call, answer: Answer) {
+    fn send_response(&mut self, to: Actor, call: Call, answer: Answer) {
         if let (Call::Append { id }, Answer::Append(outcome, _)) = (call, &answer) {
             match outcome {
                 AppendOutcome::Created | AppendOutcome::AlreadyQueued => {
@@ -369,7 +397,7 @@ impl World {
                 _ => {}
             }
         }
-        let packet = Packet::Answer { to, call, answer };
+        let packet = Packet::Response { to, call, answer };
         self.net.send(self.now, &mut self.rng, packet);
     }
 }
@@ -382,10 +410,10 @@ pub fn command_of<'a>(commands: &'a [LogEntry], context: &Bytes) -> Option<&'a L
 
 /// Returns a retry policy fast enough for a short run. `lifetime_ms` is the time until a message
 /// expires.
-pub fn retry(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
+pub fn fast_retry_policy(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
     Retry {
-        first_ms: 3_000,
-        max_ms: 48_000,
+        first_delay_ms: 3_000,
+        max_delay_ms: 48_000,
         unreached_first_ms: 3_000,
         unreached_max_ms: 48_000,
         ambiguous_ms: 6_000,
@@ -397,5 +425,5 @@ pub fn retry(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
 
 /// Returns whether the active state machine version orders requests to open lease sessions.
 pub fn opens_in_order(rows: &impl Rows) -> bool {
-    rows.shard().version_in_force() > 1
+    rows.shard().active_version() > 1
 }

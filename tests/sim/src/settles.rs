@@ -7,16 +7,17 @@ use queue::{LeaseSessionId, LeaseToken, SettleItem};
 use rpc::client::RetryState;
 
 use crate::attempts::id;
-use crate::net::{Actor, Ask, Call, Packet};
+use crate::net::{Actor, Call, ClientRequest, Packet};
 use crate::serve::SHARD;
-use crate::world::{STEP_MS, World};
+use crate::world::{STEP_MS, Simulation};
 
 /// Steps after which a settle request times out.
 const RESPONSE_TIMEOUT_STEPS: u64 = 60;
-/// One in this many settles is sent to a random node instead of the leader.
+/// One in this many settle (delivery result) requests is sent to a random queue node instead of the
+/// leader.
 const MISROUTE_ONE_IN: u64 = 6;
-/// Number of past settles kept for stale replays.
-const OLD_SETTLES: usize = 16;
+/// Number of past settle (delivery result) requests kept for replay as stale duplicates.
+const PAST_SETTLES_MAX: usize = 16;
 
 /// A settle request that is retried until it has an outcome.
 pub struct PendingSettle {
@@ -27,10 +28,10 @@ pub struct PendingSettle {
     retry_at: u64,
 }
 
-impl World {
-    pub fn push_settle(&mut self, d: usize, request: v1::SettleRequest) {
-        let node = &mut self.deliveries[d];
-        if node.past_settles.len() >= OLD_SETTLES {
+impl Simulation {
+    pub fn push_settle(&mut self, node_idx: usize, request: v1::SettleRequest) {
+        let node = &mut self.delivery_nodes[node_idx];
+        if node.past_settles.len() >= PAST_SETTLES_MAX {
             node.past_settles.remove(0);
         }
         node.past_settles.push(request.clone());
@@ -45,13 +46,13 @@ impl World {
         node.settles.push(settle);
     }
 
-    pub fn send_settles(&mut self, d: usize) {
+    pub fn send_settles(&mut self, node_idx: usize) {
         let now = self.now;
-        if self.deliveries[d].mute_until > now {
+        if self.delivery_nodes[node_idx].mute_until > now {
             return;
         }
-        for at in 0..self.deliveries[d].settles.len() {
-            let settle = &mut self.deliveries[d].settles[at];
+        for at in 0..self.delivery_nodes[node_idx].settles.len() {
+            let settle = &mut self.delivery_nodes[node_idx].settles[at];
             if settle.retry_at > now {
                 continue;
             }
@@ -60,11 +61,11 @@ impl World {
                 settle.tries.next_retry();
             }
             let (number, request) = (settle.number, settle.request.clone());
-            let node = &mut self.deliveries[d];
+            let node = &mut self.delivery_nodes[node_idx];
             let target = node.settles[at].tries.target(&node.view, &self.addresses);
             let twice = !self.faults_stopped && self.rng.chance(self.faults.settle_twice);
             for _ in 0..if twice { 2 } else { 1 } {
-                self.send_settle(d, number, &request, &target);
+                self.send_settle(node_idx, number, &request, &target);
             }
         }
     }
@@ -72,7 +73,7 @@ impl World {
     /// Sends a settle to `target`, or to a random queue node if `target` is empty.
     pub fn send_settle(
         &mut self,
-        d: usize,
+        node_idx: usize,
         number: u64,
         request: &v1::SettleRequest,
         target: &str,
@@ -89,7 +90,7 @@ impl World {
             session: LeaseSessionId(request.session),
             release: request.release,
             results: results.collect::<Result<_, _>>().expect("our own results"),
-            retry: None,
+            retry_at: None,
             give_up: false,
             reports: Vec::new(),
         };
@@ -97,29 +98,34 @@ impl World {
         // Simulate a redirect to a former leader.
         let misled = !self.faults_stopped && self.rng.one_in(MISROUTE_ONE_IN);
         let target = target.parse().ok().filter(|_| !misled);
-        let packet = Packet::Ask {
-            from: Actor::Delivery(d),
+        let packet = Packet::Request {
+            from: Actor::Delivery(node_idx),
             to: target.unwrap_or(someone),
             call: Call::Settle {
                 item,
                 token,
                 number,
             },
-            ask: Ask::Settle(Box::new(settle)),
+            ask: ClientRequest::Settle(Box::new(settle)),
         };
         self.net.send(self.now, &mut self.rng, packet);
     }
 
     /// Handles a settle response, scheduling a retry if it has no outcome.
-    pub fn handle_settle_response(&mut self, d: usize, call: Call, answer: &v1::SettleAnswer) {
+    pub fn handle_settle_response(
+        &mut self,
+        node_idx: usize,
+        call: Call,
+        answer: &v1::SettleAnswer,
+    ) {
         let Call::Settle { number, .. } = call else {
             return;
         };
-        if !self.faults_stopped && self.rng.chance(self.faults.lost_answer) {
+        if !self.faults_stopped && self.rng.chance(self.faults.lost_settle_response) {
             return;
         }
         let late = self.rng.below(8);
-        let node = &mut self.deliveries[d];
+        let node = &mut self.delivery_nodes[node_idx];
         let Some(at) = node.settles.iter().position(|it| it.number == number) else {
             return;
         };
@@ -130,19 +136,28 @@ impl World {
             return;
         }
         let settle = node.settles.swap_remove(at);
-        let asked = settle.request.token;
+        let original_token = settle.request.token;
         match outcomes::handle_settle_response(node, settle.request) {
             SettleFollowUp::Resettle(request) => {
                 let grant = (LeaseSessionId(request.session), LeaseToken(request.token));
                 if let Some(item) = ItemId::from_wire(request.item.as_ref()) {
                     let deliveries = &mut self.model.deliveries;
-                    deliveries.transfer_grant(id(item), LeaseToken(asked), grant.0, grant.1);
+                    deliveries.transfer_grant(
+                        id(item),
+                        LeaseToken(original_token),
+                        grant.0,
+                        grant.1,
+                    );
                 }
                 // Use a new request number, so that earlier responses do not match.
-                self.push_settle(d, *request);
+                self.push_settle(node_idx, *request);
             }
-            SettleFollowUp::Over { first: true } => node.leases.recovered_result_settled(SHARD),
-            SettleFollowUp::Over { first: false } => {}
+            SettleFollowUp::Over {
+                was_recovered: true,
+            } => node.leases.recovered_result_settled(SHARD),
+            SettleFollowUp::Over {
+                was_recovered: false,
+            } => {}
         }
     }
 }

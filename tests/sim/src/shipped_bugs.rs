@@ -3,15 +3,16 @@
 use leader::Mutation as Leader;
 use lease::Mutation as Lease;
 use queue::Mutation as Rows;
-use replica::node::Mutation as Group;
+use replica::node::PlantedBug as Group;
 use wal::Mutation as Log;
 
 use crate::planted::Search::{Scenario, Seeds};
-use crate::planted::{Bug, Planted, own_bugs};
+use crate::planted::{Bug, Planted, simulator_bugs};
 use crate::profile::Profile;
 use crate::scenarios;
 
-/// The bugs of one crate. The list does not compile unless it names every variant.
+/// Builds the list of injectable bugs for one crate. Fails to compile unless every variant of the
+/// crate's mutation enum is listed or excepted.
 macro_rules! listed {
     ($field:ident: $kind:ident $(except $($other:ident),+)?; $($name:ident: $search:expr, $what:literal;)+) => {{
         const _: fn($kind) = |mutation| match mutation {
@@ -29,7 +30,7 @@ macro_rules! listed {
 
 /// Returns all injectable bugs, including those in the simulator's own parts.
 pub fn all_bugs() -> Vec<Bug> {
-    let mut bugs = own_bugs();
+    let mut bugs = simulator_bugs();
     // NoGate has its test in tests/sim/tests/gate.rs.
     bugs.extend(listed! {
         group: Group except NoGate;
@@ -58,25 +59,25 @@ pub fn all_bugs() -> Vec<Bug> {
     });
     bugs.extend(listed! {
         rows: Rows;
-        ForgetEarly: Seeds(Profile::Clients),
+        DedupeExpiresEarly: Seeds(Profile::Clients),
             "a finished message's id is forgotten within seconds";
         ExpireEarly: Seeds(Profile::Mixed),
             "an item expires before its time";
         GrantEarly: Seeds(Profile::Clients),
             "an item is granted before it is due";
-        StaleCounts: Seeds(Profile::Clients),
+        StaleResultApplied: Seeds(Profile::Clients),
             "a failure under an old token counts";
         LateSuccessRefused: Seeds(Profile::Clients),
             "a success under an old token does not count";
         SessionsLeaveItems: Seeds(Profile::Clients),
             "a lease session ends and its items stay leased";
-        OwnOpinion: Seeds(Profile::Calm),
+        NondeterministicApply: Seeds(Profile::Calm),
             "apply depends on what else its replica did";
-        UploadsStay: Seeds(Profile::Clients),
+        UploadsNeverExpire: Seeds(Profile::Clients),
             "an upload that nobody ends is kept for ever";
         ReportForgotten: Seeds(Profile::Calm),
             "nothing says that the report on a failure is due";
-        ToldAgain: Seeds(Profile::Calm),
+        ReportedTwice: Seeds(Profile::Calm),
             "a report goes out, and its failure is still to be told of";
         OwnerForgotten: Seeds(Profile::Mixed),
             "an item that is tried again has lost its owner";
@@ -90,17 +91,17 @@ pub fn all_bugs() -> Vec<Bug> {
             "a deferral is recorded as a bounce";
         NotifyIgnored: Seeds(Profile::Mixed),
             "senders hear of failures of which they do not want to hear";
-        MachineEarly: Scenario(scenarios::a_machine_waits_for_its_version),
+        MachineEarly: Scenario(scenarios::machine_name_is_announced_only_from_version_4),
             "a node's machine is written before version 4 is in force";
-        StaleReport: Scenario(scenarios::a_stale_report_changes_nothing),
+        StaleReport: Scenario(scenarios::stale_bounce_entry_is_ignored),
             "a report is applied although an earlier one named its recipients";
         ReportEarly: Scenario(scenarios::failures_are_gathered_for_thirty_seconds),
             "a report does not wait for the other recipients";
         ReportLate: Scenario(scenarios::failures_are_gathered_for_thirty_seconds),
             "each further failure postpones the report";
-        FailureStays: Scenario(scenarios::a_late_success_undoes_a_failure),
+        FailureNotUndone: Scenario(scenarios::a_late_success_undoes_a_failure),
             "a late success does not undo a failure that is not reported yet";
-        SuccessUntold: Scenario(scenarios::a_success_is_reported_on_request),
+        SuccessNotReported: Scenario(scenarios::a_success_is_reported_on_request),
             "a success is not reported although NOTIFY asks for it";
         DsnPassedIgnored: Scenario(scenarios::a_success_is_reported_on_request),
             "a success is reported although the next hop reports it too";
@@ -115,8 +116,8 @@ pub fn all_bugs() -> Vec<Bug> {
         RecordsUnlimited: Scenario(scenarios::a_shard_holds_a_limited_number_of_records),
             "a shard takes more records than its limit";
     });
-    // The state machine refuses what Hasty and PassesStale propose, so they are planted together
-    // with its bugs, below.
+    // The state machine would reject what the leader bugs Hasty and PassesStale propose, so they
+    // are injected only together with matching state machine bugs, at the end of this function.
     bugs.extend(listed! {
         leader: Leader except Hasty, PassesStale;
         HeadForBody: Seeds(Profile::Clients),
@@ -153,23 +154,23 @@ pub fn all_bugs() -> Vec<Bug> {
             "cluster time follows wall clocks that jump a month ahead";
         StaleByClusterTime: Seeds(Profile::Clocks),
             "no mail is accepted while cluster time differs from the wall clocks";
-        AppendsEarly: Scenario(scenarios::new_facts_wait_for_their_version),
+        AppendsEarly: Scenario(scenarios::version_4_append_is_rejected_until_version_is_active),
             "an append of version 4 is taken before that version is in force";
         OldNodeServed: Scenario(scenarios::an_old_delivery_node_is_refused),
             "a delivery node that does not know the version in force gets a lease session";
-        UpgradeSkipsWait: Scenario(scenarios::an_upgrade_waits),
+        UpgradeSkipsWait: Scenario(scenarios::version_upgrade_waits_for_nodes_delay_and_hold),
             "a new version does not wait for its hour";
-        UpgradeIgnoresHold: Scenario(scenarios::an_upgrade_waits),
+        UpgradeIgnoresHold: Scenario(scenarios::version_upgrade_waits_for_nodes_delay_and_hold),
             "a new version comes into force while it is held";
-        UpgradeIgnoresClients: Scenario(scenarios::an_upgrade_waits),
+        UpgradeIgnoresClients: Scenario(scenarios::version_upgrade_waits_for_nodes_delay_and_hold),
             "a new version does not wait for edge and delivery nodes";
         NoticeUnwanted: Scenario(scenarios::late_items_share_one_notice),
             "a delay notice names a recipient against its NOTIFY";
         NoticePerItem: Scenario(scenarios::late_items_share_one_notice),
             "each late item gets a delay notice of its own";
-        HeadNotHandedOut: Scenario(scenarios::a_handout_has_a_digest_for_each_part),
+        HeadNotHandedOut: Scenario(scenarios::leased_item_has_a_digest_for_each_part),
             "a handout lacks the digest of the head";
-        OwnerOfMessage: Scenario(scenarios::a_signature_belongs_to_message_principal_and_form),
+        OwnerOfMessage: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
             "a handout names the message's owner instead of the item's";
         ReportOfFirstOwner: Scenario(scenarios::a_report_belongs_to_the_owner_of_its_recipients),
             "a report belongs to the message's owner instead of its recipients' owner";
@@ -183,7 +184,7 @@ pub fn all_bugs() -> Vec<Bug> {
             "a report does not quote ORCPT";
         RetIgnored: Scenario(scenarios::ret_full_returns_the_content),
             "a report lacks the content despite RET=FULL";
-        UpgradeIgnoresFinish: Scenario(scenarios::an_upgrade_waits),
+        UpgradeIgnoresFinish: Scenario(scenarios::version_upgrade_waits_for_nodes_delay_and_hold),
             "a new version still waits after the upgrade is finished";
         RecordsEarly: Scenario(scenarios::records_wait_for_their_version),
             "records are written before version 5 is in force";
@@ -196,37 +197,37 @@ pub fn all_bugs() -> Vec<Bug> {
         lease: Lease;
         NoFence: Seeds(Profile::Clocks),
             "a delivery node that nobody answers sends final dots all the same";
-        AnyOpen: Seeds(Profile::Network),
+        AcceptsStaleOpenResponse: Seeds(Profile::Network),
             "a delivery node takes the answer to an OpenSession that is not its last";
         ForgetsGrants: Seeds(Profile::Clocks),
             "a delivery node forgets a grant as soon as it is settled";
-        AnySession: Seeds(Profile::Clocks),
+        SendsUnderWrongSession: Seeds(Profile::Clocks),
             "an item of a former lease session is sent under the one that lives";
-        ClaimsNothing: Seeds(Profile::Mixed),
+        PastDotItemsNotClaimed: Seeds(Profile::Mixed),
             "a delivery node does not name what is past its dot when it asks for a new lease session";
-        DotUnwritten: Seeds(Profile::Calm),
+        FinalDotNotJournaled: Seeds(Profile::Calm),
             "a final dot is sent, and the journal does not know of it";
-        ResultsUnwritten: Seeds(Profile::Clients),
+        ResultsNotJournaled: Seeds(Profile::Clients),
             "results are on their way to the queue, and not in the journal";
-        DoubtHandedBack: Seeds(Profile::Clients),
+        ReleasesInDoubtItems: Seeds(Profile::Clients),
             "a delivery node that leaves hands back what is past its final dot";
-        ProvedByAnswer: Scenario(scenarios::a_keepalive_counts_from_when_it_was_sent),
+        KeepaliveCountedFromResponse: Scenario(scenarios::a_keepalive_counts_from_when_it_was_sent),
             "a keepalive counts from when its answer came";
         RevokeIgnored: Scenario(scenarios::a_revoked_item_gets_no_final_dot),
             "a delivery node sends an item that the queue took back";
-        EndsNextAttempt: Scenario(scenarios::a_late_answer_leaves_the_next_attempt_alone),
+        StaleSettleEndsCurrentAttempt: Scenario(scenarios::late_settle_response_does_not_end_next_attempt),
             "the answer to an earlier settle ends the next attempt";
-        PartHandedBack: Scenario(scenarios::a_partly_delivered_item_is_settled),
+        ReleasesPartlyDeliveredItem: Scenario(scenarios::a_partly_delivered_item_is_settled),
             "an item is handed back although some recipients have it";
-        StartsWhileLeaving: Scenario(scenarios::a_leaving_node_hands_new_items_back),
+        StartsWhileLeaving: Scenario(scenarios::stopping_node_releases_new_items),
             "a delivery node that is leaving starts an attempt";
-        SignatureOfAnyMessage: Scenario(scenarios::a_signature_belongs_to_message_principal_and_form),
+        SignatureSharedAcrossMessages: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
             "two messages share a signature";
-        SignatureOfAnyTenant: Scenario(scenarios::a_signature_belongs_to_message_principal_and_form),
+        SignatureSharedAcrossTenants: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
             "items of two tenants share a signature";
-        SignatureWithoutPrincipal: Scenario(scenarios::a_signature_belongs_to_message_principal_and_form),
+        SignatureIgnoresPrincipal: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
             "items with and without a principal share a signature";
-        SignatureOfAnyForm: Scenario(scenarios::a_signature_belongs_to_message_principal_and_form),
+        SignatureIgnoresRewrittenFields: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
             "next hops that rewrite different header fields get the same signature";
     });
     bugs.extend(listed! {
@@ -235,13 +236,13 @@ pub fn all_bugs() -> Vec<Bug> {
             "a write is reported without its fdatasync";
         NoDirSync: Seeds(Profile::Disk),
             "a new segment's directory entry is not synced";
-        TornTaken: Seeds(Profile::Disk),
+        AcceptTornBatch: Seeds(Profile::Disk),
             "a last batch whose payloads are torn counts";
     });
     for bug in &mut bugs {
         bug.planted.leader = match bug.planted.rows {
             Some(Rows::ExpireEarly | Rows::GrantEarly) => Some(Leader::Hasty),
-            Some(Rows::StaleCounts) => Some(Leader::PassesStale),
+            Some(Rows::StaleResultApplied) => Some(Leader::PassesStale),
             _ => bug.planted.leader,
         };
     }

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use queue::{MemoryRows, Rows, Table};
 use replica::node::{Input, Membership, Message, SnapshotAction, SnapshotInput, SnapshotMeta};
 
-use crate::churn::slot_of;
+use crate::churn::replica_index_of;
 use crate::net::Packet;
 use crate::replica::FlushedState;
-use crate::world::{TICK_STEP_MS, World};
+use crate::world::{Simulation, TICK_STEP_MS};
 
 /// Maximum steps that a snapshot is in transit.
 const TRANSIT_STEPS_MAX: u64 = 120;
@@ -37,8 +37,8 @@ pub struct SnapshotTransfer {
 
 impl SnapshotTransfer {
     /// Returns the index of the receiving replica.
-    pub fn slot(&self) -> usize {
-        slot_of(self.to)
+    pub fn receiver_index(&self) -> usize {
+        replica_index_of(self.to)
     }
 }
 
@@ -47,32 +47,41 @@ impl SnapshotTransfer {
 pub struct Snapshots {
     made: BTreeMap<u64, Arc<SnapshotContent>>,
     /// Last index of each snapshot whose transfer has no outcome yet, by snapshot ID.
-    running: BTreeMap<u64, u64>,
+    in_flight: BTreeMap<u64, u64>,
     /// Received snapshots, by ID.
     staged: BTreeMap<u64, Arc<SnapshotContent>>,
     install: Option<SnapshotMeta>,
 }
 
-impl World {
-    pub fn snapshot(&mut self, k: usize, action: SnapshotAction) -> Result<(), String> {
+impl Simulation {
+    pub fn handle_snapshot_action(
+        &mut self,
+        replica_idx: usize,
+        action: SnapshotAction,
+    ) -> Result<(), String> {
         match action {
             SnapshotAction::Make { to } => {
-                let made = self.make_snapshot(k, to)?;
-                self.input(k, Input::Snapshot(SnapshotInput::Made { to, made }))
+                let made = self.make_snapshot(replica_idx, to)?;
+                self.send_raft_input(
+                    replica_idx,
+                    Input::Snapshot(SnapshotInput::Made { to, snapshot: made }),
+                )
             }
-            SnapshotAction::Send { to, id, message } => self.send_snapshot(k, to, id, message),
+            SnapshotAction::Send { to, id, message } => {
+                self.send_snapshot(replica_idx, to, id, message)
+            }
             SnapshotAction::Drop { id } => {
-                let known = &mut self.replicas[k].snapshots;
+                let known = &mut self.replicas[replica_idx].snapshots;
                 known.made.remove(&id);
-                known.running.remove(&id);
+                known.in_flight.remove(&id);
                 Ok(())
             }
             SnapshotAction::Install(made) => {
-                self.replicas[k].snapshots.install = Some(made);
+                self.replicas[replica_idx].snapshots.install = Some(made);
                 Ok(())
             }
             SnapshotAction::Discard { id } => {
-                self.replicas[k].snapshots.staged.remove(&id);
+                self.replicas[replica_idx].snapshots.staged.remove(&id);
                 Ok(())
             }
         }
@@ -80,9 +89,13 @@ impl World {
 
     /// Builds a snapshot from the flushed state. Returns `None` if `to` was not a member in that
     /// state.
-    fn make_snapshot(&mut self, k: usize, to: u64) -> Result<Option<SnapshotMeta>, String> {
+    fn make_snapshot(
+        &mut self,
+        replica_idx: usize,
+        to: u64,
+    ) -> Result<Option<SnapshotMeta>, String> {
         let id = self.rng.next();
-        let replica = &mut self.replicas[k];
+        let replica = &mut self.replicas[replica_idx];
         let flushed = replica.flushed.clone();
         let Membership {
             voters,
@@ -99,7 +112,10 @@ impl World {
         let mut bodies = BTreeMap::new();
         for (&index, place) in &flushed.live {
             let stored = replica.disk.read(index, place.at).ok_or_else(|| {
-                format!("replica {} cannot read entry {index} for a snapshot", k + 1)
+                format!(
+                    "replica {} cannot read entry {index} for a snapshot",
+                    replica_idx + 1
+                )
             })?;
             bodies.insert(index, stored.data);
         }
@@ -112,39 +128,39 @@ impl World {
         };
         let content = Arc::new(SnapshotContent { flushed, bodies });
         replica.snapshots.made.insert(id, content);
-        replica.snapshots.running.insert(id, made.index);
-        self.note(|| format!("replica {} makes {made:?} for {to}", k + 1));
+        replica.snapshots.in_flight.insert(id, made.index);
+        self.log_trace(|| format!("replica {} makes {made:?} for {to}", replica_idx + 1));
         Ok(Some(made))
     }
 
     fn send_snapshot(
         &mut self,
-        k: usize,
+        replica_idx: usize,
         to: u64,
         id: u64,
         message: Box<Message>,
     ) -> Result<(), String> {
-        let Some(content) = self.replicas[k].snapshots.made.remove(&id) else {
+        let Some(content) = self.replicas[replica_idx].snapshots.made.remove(&id) else {
             return Err(format!(
                 "replica {} sends a snapshot that it has not",
-                k + 1
+                replica_idx + 1
             ));
         };
-        let from = self.replicas[k].peer;
+        let from = self.replicas[replica_idx].peer;
         let at = self.now + self.rng.within(5, TRANSIT_STEPS_MAX);
         let lost = !self.faults_stopped && self.rng.one_in(4);
         if lost {
             self.report_to_sender(at, sent(from, to, id, false));
             return Ok(());
         }
-        let parcel = SnapshotTransfer {
+        let transfer = SnapshotTransfer {
             from,
             to,
             id,
             message,
             content,
         };
-        self.net.schedule(at, Packet::Snapshot(parcel));
+        self.net.schedule(at, Packet::Snapshot(transfer));
         Ok(())
     }
 
@@ -163,49 +179,49 @@ impl World {
         id: u64,
         staged: bool,
     ) -> Result<(), String> {
-        let k = slot_of(from);
-        if self.replicas[k].peer != from {
+        let replica_idx = replica_index_of(from);
+        if self.replicas[replica_idx].peer != from {
             return Ok(());
         }
         self.trace.fold_all(&[from, to, id, staged.into()]);
-        self.replicas[k].snapshots.running.remove(&id);
+        self.replicas[replica_idx].snapshots.in_flight.remove(&id);
         let input = SnapshotInput::Sent { to, id, staged };
-        self.input(k, Input::Snapshot(input))
+        self.send_raft_input(replica_idx, Input::Snapshot(input))
     }
 
     /// Truncates the log and checks that the entries after an in-flight snapshot remain. Otherwise
     /// that snapshot, and each later one, would be useless on arrival.
-    pub fn truncate_log(&mut self, k: usize, first: u64) -> Result<(), String> {
-        self.replicas[k].disk.truncate(first);
-        let running = self.replicas[k].snapshots.running.values();
+    pub fn truncate_log(&mut self, replica_idx: usize, first: u64) -> Result<(), String> {
+        self.replicas[replica_idx].disk.truncate(first);
+        let running = self.replicas[replica_idx].snapshots.in_flight.values();
         match running.min() {
             Some(last) if last + 1 < first => Err(format!(
                 "the log of replica {} begins with {first}, and a snapshot to {last} is on its way",
-                k + 1
+                replica_idx + 1
             )),
             _ => Ok(()),
         }
     }
 
     /// Receives a snapshot. The sender always gets an outcome, but it may be a false failure.
-    pub fn receive_snapshot(&mut self, parcel: SnapshotTransfer) -> Result<(), String> {
+    pub fn receive_snapshot(&mut self, transfer: SnapshotTransfer) -> Result<(), String> {
         let SnapshotTransfer {
             from,
             to,
             id,
             message,
             content,
-        } = parcel;
-        let k = slot_of(to);
+        } = transfer;
+        let replica_idx = replica_index_of(to);
         self.trace.fold_all(&[from, to, id]);
-        let replica = &mut self.replicas[k];
+        let replica = &mut self.replicas[replica_idx];
         let here = replica.group.is_some() && replica.peer == to;
         let busy = replica.snapshots.install.is_some();
         let staged = here && !busy;
         if staged {
             replica.snapshots.staged.insert(id, content);
             let message = *message;
-            self.input(k, Input::Snapshot(SnapshotInput::Staged(message)))?;
+            self.send_raft_input(replica_idx, Input::Snapshot(SnapshotInput::Staged(message)))?;
         }
         let lies = !self.faults_stopped && self.rng.one_in(6);
         let at = self.now + self.rng.within(1, 10);
@@ -214,31 +230,35 @@ impl World {
     }
 
     /// Installs the snapshot that Raft accepted, once all earlier committed entries are applied.
-    pub fn install(&mut self, k: usize) -> Result<(), String> {
-        let replica = &self.replicas[k];
+    pub fn install_snapshot(&mut self, replica_idx: usize) -> Result<(), String> {
+        let replica = &self.replicas[replica_idx];
         if replica.snapshots.install.is_none()
             || !replica.to_apply.is_empty()
             || !self.rng.one_in(8)
         {
             return Ok(());
         }
-        let snapshots = &mut self.replicas[k].snapshots;
+        let snapshots = &mut self.replicas[replica_idx].snapshots;
         let Some(made) = snapshots.install.take() else {
             return Ok(());
         };
         let staged = snapshots.staged.remove(&made.id);
         let Some(content) = staged.filter(|content| content.flushed.applied == made.index) else {
-            return Err(format!("replica {} has not staged {made:?}", k + 1));
+            return Err(format!(
+                "replica {} has not staged {made:?}",
+                replica_idx + 1
+            ));
         };
         let mut flushed = content.flushed.clone();
         let bodies: Vec<_> = content.bodies.clone().into_iter().collect();
-        let kept = self.replicas[k]
+        let kept = self.replicas[replica_idx]
             .disk
             .store_snapshot_bodies(made.id, &bodies);
         let kept = match kept {
             Ok(kept) => kept,
-            // The old state is intact, and the process restarts with it.
-            Err(trouble) => return self.handle_disk_error(k, trouble),
+            // The installation failed before changing the old state, so the process restarts with
+            // that state.
+            Err(disk_error) => return self.handle_disk_error(replica_idx, disk_error),
         };
         for ((index, _), at) in bodies.iter().zip(kept) {
             let place = flushed.live.get_mut(index);
@@ -246,7 +266,7 @@ impl World {
                 place.at = at;
             }
         }
-        let replica = &mut self.replicas[k];
+        let replica = &mut self.replicas[replica_idx];
         if self.planted.rows_merged {
             merge(&mut replica.rows, &mut flushed.rows);
         }
@@ -254,19 +274,29 @@ impl World {
         flushed.members = made.members;
         replica.applied = made.index;
         replica.rows = flushed.rows.clone();
-        replica.live = flushed.live.clone();
+        replica.live_entries = flushed.live.clone();
         replica.members = flushed.members.clone();
-        replica.conf.retain(|of, _| *of > made.index);
+        replica.pending_memberships.retain(|of, _| *of > made.index);
         let now_ms = replica.clock(self.now) * TICK_STEP_MS;
-        if let Some(real) = &mut replica.disk.real {
-            real.installed(made.id, &flushed.live, now_ms);
+        if let Some(real) = &mut replica.disk.real_log {
+            real.on_snapshot_installed(made.id, &flushed.live, now_ms);
         }
         replica.flushed = flushed;
         self.snapshots += 1;
-        self.trace.fold_all(&[k as u64, made.id, made.index]);
-        self.note(|| format!("replica {} is at entry {} by a snapshot", k + 1, made.index));
+        self.trace
+            .fold_all(&[replica_idx as u64, made.id, made.index]);
+        self.log_trace(|| {
+            format!(
+                "replica {} is at entry {} by a snapshot",
+                replica_idx + 1,
+                made.index
+            )
+        });
         let index = made.index;
-        self.input(k, Input::Snapshot(SnapshotInput::Installed { index }))
+        self.send_raft_input(
+            replica_idx,
+            Input::Snapshot(SnapshotInput::Installed { index }),
+        )
     }
 }
 

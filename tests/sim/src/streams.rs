@@ -11,7 +11,7 @@ use queue::{LeaseSessionId, LeaseToken};
 
 use crate::net::{Actor, Packet};
 use crate::serve::{SHARD, opens_in_order};
-use crate::world::World;
+use crate::world::Simulation;
 
 /// A Lease stream, with the frames in flight in both directions.
 pub struct Stream {
@@ -38,75 +38,82 @@ const FAULT_AFTERMATH_STEPS: u64 = 600;
 /// Factor by which a faulty node overstates its credit.
 const CREDIT_INFLATION: u32 = 10;
 
-impl World {
+impl Simulation {
     /// Opens a delivery node's stream to a queue node. Returns `false` if that node is unreachable.
-    pub fn open_stream(&mut self, d: usize, address: &str) -> bool {
+    pub fn open_stream(&mut self, node_idx: usize, address: &str) -> bool {
         let Ok(to) = address.parse::<usize>() else {
             return false;
         };
-        let client = Actor::Delivery(d);
-        if self.is_down(to) || self.net.breaks(self.now, &mut self.rng, client) {
+        let client = Actor::Delivery(node_idx);
+        if self.is_down(to)
+            || self
+                .net
+                .should_break_stream(self.now, &mut self.rng, client)
+        {
             return false;
         }
         let id = self.next_stream;
         self.next_stream += 1;
         let stream = Stream {
-            node: d,
+            node: node_idx,
             to,
             up: VecDeque::new(),
             down: VecDeque::new(),
             broken: false,
         };
         self.streams.insert(id, stream);
-        let node = &mut self.deliveries[d];
-        let hello = node.hello(d);
+        let node = &mut self.delivery_nodes[node_idx];
+        let hello = node.hello(node_idx);
         let link = Link {
             serial: node.leases.link_up(address, &mut node.leased),
             stream: id,
             unused_credit: 0,
         };
         node.links.insert(address.to_owned(), link);
-        self.send_to_queue(d, address, Request::Hello(hello));
-        self.tick_leases(d, Vec::new());
+        self.send_to_queue(node_idx, address, Request::Hello(hello));
+        self.tick_leases(node_idx, Vec::new());
         true
     }
 
-    fn is_down(&self, k: usize) -> bool {
-        let replica = &self.replicas[k];
+    fn is_down(&self, replica_idx: usize) -> bool {
+        let replica = &self.replicas[replica_idx];
         replica.group.is_none() && (replica.hosted.is_some() || replica.dead)
     }
 
     /// Returns whether every delivery node has its lease session, and the queue nodes know of all
-    /// unused credit.
+    /// its unused flow-control credit.
     pub fn credit_is_known(&mut self) -> bool {
         let replicas = &mut self.replicas;
-        self.deliveries.iter().all(|node| {
+        self.delivery_nodes.iter().all(|node| {
             let known = |(address, link): (&String, &Link)| {
-                let k: usize = address.parse().unwrap_or_default();
-                let stream = replicas[k].serving.streams.get(link.stream);
+                let replica_idx: usize = address.parse().unwrap_or_default();
+                let stream = replicas[replica_idx].serving.streams.get(link.stream);
                 stream.is_some_and(|stream| stream.credit_items >= link.unused_credit)
             };
-            node.leases.ready() && node.links.iter().all(known)
+            node.leases.is_ready() && node.links.iter().all(known)
         })
     }
 
     /// Breaks all streams to a queue node, when its process exits or its replica is removed.
-    pub fn end_streams(&mut self, k: usize) {
-        let of_node = self.streams.iter().filter(|(_, stream)| stream.to == k);
+    pub fn break_queue_node_streams(&mut self, replica_idx: usize) {
+        let of_node = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.to == replica_idx);
         let ids: Vec<_> = of_node.map(|(id, _)| *id).collect();
         ids.into_iter().for_each(|id| self.break_stream(id));
     }
 
     /// Breaks all streams of a delivery node, when its process exits.
-    pub fn hang_up(&mut self, d: usize) {
-        for (_, link) in std::mem::take(&mut self.deliveries[d].links) {
+    pub fn break_delivery_node_streams(&mut self, node_idx: usize) {
+        for (_, link) in std::mem::take(&mut self.delivery_nodes[node_idx].links) {
             self.break_stream(link.stream);
         }
     }
 
-    pub fn send_to_queue(&mut self, d: usize, address: &str, mut request: Request) {
+    pub fn send_to_queue(&mut self, node_idx: usize, address: &str, mut request: Request) {
         let lies = !self.faults_stopped && self.rng.chance(self.faults.inflated_credit);
-        let Some(link) = self.deliveries[d].links.get_mut(address) else {
+        let Some(link) = self.delivery_nodes[node_idx].links.get_mut(address) else {
             return;
         };
         if let Request::Credit(credit) = &mut request {
@@ -122,7 +129,7 @@ impl World {
 
     /// Sends a leader's event to a delivery node. A leased item whose body cannot be read is not
     /// sent.
-    pub fn send_to_delivery(&mut self, k: usize, id: StreamId, outgoing: Outgoing) {
+    pub fn send_to_delivery(&mut self, replica_idx: usize, id: StreamId, outgoing: Outgoing) {
         let event = match outgoing {
             Outgoing::Event(event) => *event,
             Outgoing::Read {
@@ -130,7 +137,7 @@ impl World {
                 pieces,
                 id: handout_id,
             } => {
-                let body = self.read_pieces(k, &pieces);
+                let body = self.read_pieces(replica_idx, &pieces);
                 let Some(Event::Handout(mut handout)) = event.what else {
                     return;
                 };
@@ -146,7 +153,10 @@ impl World {
                         id: handout_id,
                         reason: "the disk does not give it back".to_owned(),
                     };
-                    self.replicas[k].serving.unreadable.push_back(unreadable);
+                    self.replicas[replica_idx]
+                        .serving
+                        .unreadable
+                        .push_back(unreadable);
                     return;
                 };
                 handout.body = body;
@@ -167,7 +177,10 @@ impl World {
             return;
         };
         let client = Actor::Delivery(stream.node);
-        if self.net.breaks(self.now, &mut self.rng, client) {
+        if self
+            .net
+            .should_break_stream(self.now, &mut self.rng, client)
+        {
             return self.break_stream(id);
         }
         let packet = Packet::Frame { id, up };
@@ -190,7 +203,7 @@ impl World {
     pub fn frame_waits_until(&self, id: StreamId, up: bool) -> u64 {
         match self.streams.get(&id) {
             Some(stream) if up => self.replicas[stream.to].paused_until,
-            Some(stream) => self.deliveries[stream.node].paused_until,
+            Some(stream) => self.delivery_nodes[stream.node].paused_until,
             None => 0,
         }
     }
@@ -199,27 +212,29 @@ impl World {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return Ok(());
         };
-        let (d, k) = (stream.node, stream.to);
+        let (node_idx, replica_idx) = (stream.node, stream.to);
         if up {
             if let Some(request) = stream.up.pop_front() {
-                self.note(|| format!("node {} hears {request:?} of {d}", k + 1));
+                self.log_trace(|| {
+                    format!("node {} hears {request:?} of {node_idx}", replica_idx + 1)
+                });
                 self.trace.fold_request(id, &request);
-                self.handle_lease_request(k, id, request);
+                self.handle_lease_request(replica_idx, id, request);
             }
         } else if let Some(event) = stream.down.pop_front() {
             self.trace.fold_event(id, &event);
-            self.handle_lease_event(d, id, event)?;
+            self.handle_lease_event(node_idx, id, event)?;
         }
         Ok(())
     }
 
-    pub fn notice_break(&mut self, id: StreamId, up: bool) {
+    pub fn handle_stream_break(&mut self, id: StreamId, up: bool) {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let (d, k) = (stream.node, stream.to);
+        let (node_idx, replica_idx) = (stream.node, stream.to);
         if !up {
-            let node = &mut self.deliveries[d];
+            let node = &mut self.delivery_nodes[node_idx];
             let mut links = node.links.iter();
             if let Some((address, link)) = links.find(|(_, link)| link.stream == id) {
                 let (address, serial) = (address.clone(), link.serial);
@@ -228,53 +243,65 @@ impl World {
             }
             return;
         }
-        for (_, session) in self.replicas[k].serving.streams.disconnected(id) {
-            self.with_leader(k, |leader, _| leader.detached(session));
+        for (_, session) in self.replicas[replica_idx].serving.streams.disconnected(id) {
+            self.with_leader(replica_idx, |leader, _| leader.detached(session));
         }
     }
 
-    fn handle_lease_request(&mut self, k: usize, id: StreamId, request: Request) {
-        let replica = &mut self.replicas[k];
+    fn handle_lease_request(&mut self, replica_idx: usize, id: StreamId, request: Request) {
+        let replica = &mut self.replicas[replica_idx];
         match &request {
             Request::Hello(hello) => return replica.serving.streams.connected(id, hello),
             // Version 1 does not order open requests, so a late one could end a newer lease
             // session, including one opened under version 1. Drop them.
-            Request::Open(_) if !opens_in_order(&replica.rows) && self.is_ready_leader(k) => return,
+            Request::Open(_)
+                if !opens_in_order(&replica.rows) && self.is_ready_leader(replica_idx) =>
+            {
+                return;
+            }
             _ => {}
         }
-        let request = match self.replicas[k].serving.streams.route(id, request) {
+        let request = match self.replicas[replica_idx]
+            .serving
+            .streams
+            .route(id, request)
+        {
             RouteAction::Done => return,
             RouteAction::Request(_, request) => request,
-            RouteAction::Hint(sessions, hint) => {
+            RouteAction::FlowControlHint(sessions, hint) => {
                 for (_, session) in sessions {
-                    self.with_leader(k, |leader, turn| leader.hint(session, &hint, turn.now));
+                    self.with_leader(replica_idx, |leader, turn| {
+                        leader.apply_hint(session, &hint, turn.now)
+                    });
                 }
                 return;
             }
         };
-        if !self.with_leader(k, |leader, turn| leader.lease_request(id, request, turn)) {
+        if !self.with_leader(replica_idx, |leader, turn| {
+            leader.lease_request(id, request, turn)
+        }) {
             let not_leader = v1::NotLeader {
-                leader_address: self.leader_address(k),
+                leader_address: self.leader_address(replica_idx),
             };
             let event = v1::LeaseEvent {
                 shard: SHARD,
                 what: Some(Event::NotLeader(not_leader)),
             };
-            self.send_to_delivery(k, id, Outgoing::Event(Box::new(event)));
+            self.send_to_delivery(replica_idx, id, Outgoing::Event(Box::new(event)));
         }
     }
 
     fn handle_lease_event(
         &mut self,
-        d: usize,
+        node_idx: usize,
         id: StreamId,
         event: v1::LeaseEvent,
     ) -> Result<(), String> {
-        let now = self.delivery_now(d);
+        let now = self.delivery_now(node_idx);
         let long_calm = self
             .healed_at
             .is_some_and(|since| self.now > since + FAULT_AFTERMATH_STEPS);
-        let node = &mut self.deliveries[d];
+        let node = &mut self.delivery_nodes[node_idx];
         // Ignore events from an abandoned stream.
         let Some(link) = node.links.values_mut().find(|link| link.stream == id) else {
             return Ok(());
@@ -293,26 +320,27 @@ impl World {
                 let held = item.and_then(|item| Some((item, node.leased.get(item)?.token)));
                 node.revoked_grants.extend(held);
             }
-            // A lost lease grant is detected only after ten minutes.
-            Some(Event::StillWorking(asked)) if long_calm => {
-                let item = lease::ItemId::from_wire(asked.item.as_ref());
+            // The leader asks about a possibly lost lease grant only after ten minutes. Long after
+            // faults have stopped, the node must hold every item that it is asked about.
+            Some(Event::StillWorking(inquiry)) if long_calm => {
+                let item = lease::ItemId::from_wire(inquiry.item.as_ref());
                 let held = item.and_then(|item| node.leased.get(item));
-                if held.is_none_or(|held| held.token != asked.token) {
+                if held.is_none_or(|held| held.token != inquiry.token) {
                     return Err(format!(
-                        "delivery node {d} never got {item:?}, which is granted to it under {}",
-                        asked.token
+                        "delivery node {node_idx} never got {item:?}, which is granted to it under {}",
+                        inquiry.token
                     ));
                 }
             }
             _ => {}
         }
-        self.note(|| format!("delivery node {d} hears {:?}", event.what));
-        let node = &mut self.deliveries[d];
+        self.log_trace(|| format!("delivery node {node_idx} hears {:?}", event.what));
+        let node = &mut self.delivery_nodes[node_idx];
         let mut effects = Vec::new();
         let leased = &mut node.leased;
         node.leases
             .handle_event(serial, event, leased, now, &mut effects);
-        self.tick_leases(d, effects);
+        self.tick_leases(node_idx, effects);
         Ok(())
     }
 }

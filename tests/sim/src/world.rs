@@ -8,7 +8,7 @@ use queue::{LogEntry, Rows};
 use replica::node::Membership;
 
 use crate::churn::{self, Churn};
-use crate::delivery::Delivery;
+use crate::delivery::DeliveryNode;
 use crate::edge::Edge;
 use crate::model::Model;
 use crate::net::Net;
@@ -49,7 +49,7 @@ const DUE_ITEM_WAIT_MAX: u64 = 1200;
 /// Time skipped at the end of a run. Exceeds the retention of finished IDs and uploads.
 const TIME_SKIP: Duration = Duration::from_secs(45 * 60);
 /// Fault-free steps after the time skip within which expired state must be removed.
-const SWEEP_STEPS: u64 = 3000;
+const CLEANUP_STEPS: u64 = 3000;
 /// Fault-free steps within which delivery nodes must have lease sessions and the leader must know
 /// their credit.
 const CREDIT_STEPS: u64 = 2000;
@@ -60,48 +60,48 @@ const CLOCK_ERROR_MAX_MS: u64 = 60_000 + 3_000 + 30_000;
 /// Statistics of a completed run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// Messages that an edge started to send.
+    /// Number of messages that an edge started to send.
     pub attempted: u64,
-    /// Messages that were answered with 250.
+    /// Number of messages that were answered with 250.
     pub acked: u64,
-    /// Committed log entries.
+    /// Number of committed log entries.
     pub committed: u64,
-    /// Lease grants.
+    /// Number of lease grants.
     pub grants: u64,
-    /// Messages that expired.
+    /// Number of messages that expired.
     pub expired: u64,
     /// Duplicate deliveries by cause: crash after the final dot, lost journal, expired lease
     /// session.
     pub duplicates: [u64; 3],
-    /// Segments released by real logs.
+    /// Number of segments released by the production write-ahead logs.
     pub recycled: u64,
     /// Bytes copied by garbage collectors.
     pub copied: u64,
-    /// Replicas that stopped permanently.
+    /// Number of replicas that stopped permanently.
     pub dead: u64,
-    /// Replicas that started on an older software version.
-    pub mixed: u64,
+    /// Number of replicas that started on an older software version.
+    pub old_version_replicas: u64,
     /// Version of the state machine at the end.
     pub version: u32,
-    /// Entries at which state digests were compared.
+    /// Number of log entries at which state digests were compared.
     pub digests: u64,
-    /// Batches of records that took effect.
+    /// Number of key-value record batches that took effect.
     pub record_batches: u64,
-    /// Placement changes of the group.
-    pub moves: u64,
-    /// Snapshots that were installed.
+    /// Number of changes to the Raft group's replica placement.
+    pub placement_changes: u64,
+    /// Number of snapshots installed.
     pub snapshots: u64,
     /// Hash of all events, in order.
     pub hash: u64,
 }
 
-pub struct World {
+pub struct Simulation {
     pub now: u64,
     pub rng: Rng,
     pub net: Net,
     pub replicas: Vec<Replica>,
     pub edges: Vec<Edge>,
-    pub deliveries: Vec<Delivery>,
+    pub delivery_nodes: Vec<DeliveryNode>,
     pub model: Model,
     /// All proposed commands. An entry's context is an index into this list.
     pub commands: Vec<LogEntry>,
@@ -125,25 +125,25 @@ pub struct World {
     pub wall_shift: i64,
     pub attempted: u64,
     /// Random source for upgrades, separate from the rest of the simulation.
-    pub upgrades: Rng,
+    pub upgrade_rng: Rng,
     mixed: u64,
     pub churn: Option<Churn>,
     /// All Lease streams, including broken ones.
     pub streams: BTreeMap<StreamId, Stream>,
     pub next_stream: StreamId,
-    /// Snapshots that were installed.
+    /// Number of snapshots installed so far.
     pub snapshots: u64,
     /// The queue node addresses that clients are configured with.
     pub addresses: Vec<String>,
     /// The first due item, the step since which it has been first, and the expiry count at that
     /// step.
-    head: Option<(queue::ItemId, u64, u64)>,
+    first_due_item: Option<(queue::ItemId, u64, u64)>,
     /// An invariant violation, reported at the end of the step.
     pub failure: Option<String>,
 }
 
-impl World {
-    pub fn new(seed: u64, profile: Profile, planted: Planted, trace: bool) -> World {
+impl Simulation {
+    pub fn new(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Simulation {
         let mut rng = Rng::new(seed ^ (profile as u64) << 48);
         let faults = Faults::for_profile(profile, &mut rng);
         let origin = Instant::now();
@@ -158,7 +158,7 @@ impl World {
         let mut peers = members.voters.clone();
         if churn.is_some() {
             // Reserve slots for nodes that may be added later.
-            peers.resize(churn::NODES as usize, 0);
+            peers.resize(churn::NODES_MAX as usize, 0);
         }
         let count = peers.len();
         let knobs = Knobs::random(&mut rng, &faults);
@@ -183,15 +183,15 @@ impl World {
         }
         let rate = |rng: &mut Rng| rng.within(1000 - faults.drift, 1000 + faults.drift);
         let deliveries = (0..2)
-            .map(|_| Delivery::new(rate(&mut rng), count))
+            .map(|_| DeliveryNode::new(rate(&mut rng), count))
             .collect();
         planted.plant();
-        World {
+        Simulation {
             now: 0,
             net: Net::new(faults.clone()),
             replicas,
             edges: (0..2).map(|_| Edge::default()).collect(),
-            deliveries,
+            delivery_nodes: deliveries,
             model: Model::default(),
             commands: Vec::new(),
             proposals: (0..count).map(|_| Vec::new()).collect(),
@@ -212,18 +212,20 @@ impl World {
             failing_disks: BTreeSet::new(),
             skewed_replica: None,
             attempted: 0,
-            upgrades,
+            upgrade_rng: upgrades,
             mixed,
-            addresses: (0..count).map(|k| k.to_string()).collect(),
-            head: None,
+            addresses: (0..count)
+                .map(|replica_idx| replica_idx.to_string())
+                .collect(),
+            first_due_item: None,
             failure: None,
             rng,
         }
     }
 
     /// Runs all phases: inject faults, heal, stop new mail, drain, and skip ahead in time.
-    pub fn run(mut self, chaos: u64) -> Result<Outcome, String> {
-        let outcome = self.phases(chaos);
+    pub fn run(mut self, fault_steps: u64) -> Result<Outcome, String> {
+        let outcome = self.run_phases(fault_steps);
         self.planted.clear();
         match outcome {
             Ok(()) => Ok(self.outcome()),
@@ -237,42 +239,46 @@ impl World {
             let duplicates = &self.model.deliveries.duplicates;
             duplicates.get(&window).copied().unwrap_or(0)
         };
-        let recycled = |replica: &Replica| replica.disk.real.as_ref().map_or(0, |log| log.recycled);
-        let copied = |replica: &Replica| replica.disk.real.as_ref().map_or(0, |log| log.copied());
+        let recycled =
+            |replica: &Replica| replica.disk.real_log.as_ref().map_or(0, |log| log.recycled);
+        let copied =
+            |replica: &Replica| replica.disk.real_log.as_ref().map_or(0, |log| log.copied());
         Outcome {
             attempted: self.attempted,
             acked: self.model.acked.len() as u64,
             committed: self.model.committed(),
             grants: self.model.grants,
             expired: self.model.expired,
-            duplicates: [of(DiedPastDot), of(LostJournal), of(SessionExpired)],
+            duplicates: [of(DiedAfterFinalDot), of(LostJournal), of(SessionExpired)],
             copied: self.replicas.iter().map(copied).sum(),
             recycled: self.replicas.iter().map(recycled).sum(),
             dead: self.replicas.iter().filter(|replica| replica.dead).count() as u64,
-            mixed: self.mixed,
-            version: self.model.rows.shard().version_in_force(),
+            old_version_replicas: self.mixed,
+            version: self.model.rows.shard().active_version(),
             digests: self.model.digests.len() as u64,
             record_batches: self.model.records.applied.len() as u64,
-            moves: self.churn.as_ref().map_or(0, |churn| churn.moves),
+            placement_changes: self.churn.as_ref().map_or(0, |churn| churn.moves),
             snapshots: self.snapshots,
             hash: self.trace.hash(),
         }
     }
 
-    fn phases(&mut self, chaos: u64) -> Result<(), String> {
-        self.steps(chaos)?;
-        self.note(|| "heal".into());
+    fn run_phases(&mut self, fault_steps: u64) -> Result<(), String> {
+        self.run_steps(fault_steps)?;
+        self.log_trace(|| "heal".into());
         self.heal();
         let (committed, acked) = (self.model.committed(), self.model.acked.len());
         let behind = self.max_voter_lag();
-        let takes_mail =
-            |world: &World| world.model.committed() > committed && world.model.acked.len() > acked;
-        self.steps(HEAL_STEPS)?;
-        // One entry with mail also fills a small Raft message, which slows catch-up.
+        let takes_mail = |world: &Simulation| {
+            world.model.committed() > committed && world.model.acked.len() > acked
+        };
+        self.run_steps(HEAL_STEPS)?;
+        // With a small Raft message limit, each message carries only one entry with mail, so allow
+        // lagging voters extra time to catch up.
         let is_slow = self.knobs.limits.message_bytes <= SMALL_MESSAGE_BYTES;
         for _ in 0..u64::from(is_slow) * ENTRY_STEPS * behind / 20 {
             if !takes_mail(self) {
-                self.steps(20)?;
+                self.run_steps(20)?;
             }
         }
         if !takes_mail(self) {
@@ -281,32 +287,32 @@ impl World {
                 self.describe_replicas()
             ));
         }
-        self.note(|| "quiesce".into());
+        self.log_trace(|| "quiesce".into());
         self.no_new_mail = true;
-        self.until(APPEND_TIMEOUT_STEPS, "edges still wait", |world| {
+        self.run_until(APPEND_TIMEOUT_STEPS, "edges still wait", |world| {
             world.edges.iter().all(Edge::is_idle)
         })?;
-        self.note(|| "settle".into());
-        self.until(DRAIN_STEPS, "the queue does not drain", |world| {
+        self.log_trace(|| "settle".into());
+        self.run_until(DRAIN_STEPS, "the queue does not drain", |world| {
             // An acknowledged append may not be applied yet, in which case its item is not visible.
-            world.model.applied() == world.model.committed() && world.model.undelivered() == 0
+            world.model.applied() == world.model.committed() && world.model.undelivered_count() == 0
         })
         .map_err(|error| format!("{error}\n    {}", self.model.first_undelivered()))?;
         // A learner that replicates no faster than mail arrives catches up only after the mail
         // stops.
         self.converge()?;
         self.check_replicas_converge()?;
-        self.note(|| "leap".into());
+        self.log_trace(|| "leap".into());
         self.skip_time();
-        self.until(SWEEP_STEPS, "something outlasts its time", |world| {
-            world.model.find_leak(world.deliveries.len()).is_none()
+        self.run_until(CLEANUP_STEPS, "something outlasts its time", |world| {
+            world.model.find_leak(world.delivery_nodes.len()).is_none()
         })
         .map_err(|error| format!("{error}: {:?}", self.model.find_leak(2)))?;
         self.check_replicas_converge()?;
-        self.until(
+        self.run_until(
             CREDIT_STEPS,
             "a leader has forgotten credit that a delivery node gave",
-            World::credit_is_known,
+            Simulation::credit_is_known,
         )?;
         self.fold_rows();
         self.model.check_no_message_lost()
@@ -317,16 +323,16 @@ impl World {
         self.faults_stopped = true;
         self.healed_at = Some(self.now);
         self.net.heal();
-        for k in 0..self.replicas.len() {
-            self.free_disk_space(k);
-            let replica = &mut self.replicas[k];
+        for replica_idx in 0..self.replicas.len() {
+            self.free_disk_space(replica_idx);
+            let replica = &mut self.replicas[replica_idx];
             (replica.hung_until, replica.slow_until) = (0, 0);
             replica.paused_until = replica.paused_until.min(self.now);
             replica.down_until = replica.down_until.min(self.now + 60);
             // Complete the rolling upgrade.
             replica.supported_version = queue::version::NEWEST;
         }
-        for delivery in &mut self.deliveries {
+        for delivery in &mut self.delivery_nodes {
             delivery.clear_faults(self.now);
         }
     }
@@ -337,46 +343,46 @@ impl World {
         for replica in &mut self.replicas {
             replica.skipped_steps = self.skipped_steps;
         }
-        for delivery in &mut self.deliveries {
+        for delivery in &mut self.delivery_nodes {
             delivery.skipped_steps = self.skipped_steps;
         }
     }
 
     /// Checks that all live replicas converge to the same state.
     fn check_replicas_converge(&mut self) -> Result<(), String> {
-        self.until(DRAIN_STEPS, "replicas stay behind", |world| {
+        self.run_until(DRAIN_STEPS, "replicas stay behind", |world| {
             let end = world.model.applied();
             let replicas = world.replicas.iter();
             let mut alive = replicas.filter(|it| !it.dead && it.hosted.is_some());
             alive.all(|replica| replica.applied == end)
         })?;
-        for k in 0..self.replicas.len() {
-            if self.replicas[k].dead || self.replicas[k].hosted.is_none() {
+        for replica_idx in 0..self.replicas.len() {
+            if self.replicas[replica_idx].dead || self.replicas[replica_idx].hosted.is_none() {
                 continue;
             }
-            if self.replicas[k].rows != self.model.rows && !self.planted.drift {
-                return Err(format!("the rows of replica {} differ", k + 1));
+            if self.replicas[replica_idx].rows != self.model.rows && !self.planted.drift {
+                return Err(format!("the rows of replica {} differ", replica_idx + 1));
             }
-            self.check_bodies(k, usize::MAX)?;
+            self.check_bodies(replica_idx, usize::MAX)?;
         }
         Ok(())
     }
 
-    pub(super) fn until(
+    pub(super) fn run_until(
         &mut self,
-        most: u64,
+        max_steps: u64,
         what: &str,
-        done: impl Fn(&mut World) -> bool,
+        done: impl Fn(&mut Simulation) -> bool,
     ) -> Result<(), String> {
-        for _ in 0..most / 20 {
+        for _ in 0..max_steps / 20 {
             if done(self) {
                 return Ok(());
             }
-            self.steps(20)?;
+            self.run_steps(20)?;
             self.check_due_item_progress()?;
         }
         Err(format!(
-            "{what} after {most} calm steps{}",
+            "{what} after {max_steps} calm steps{}",
             self.describe_replicas()
         ))
     }
@@ -391,7 +397,7 @@ impl World {
             voters
                 .clone()
                 .filter(|it| !it.dead)
-                .map(|it| it.disk.last())
+                .map(|it| it.disk.last_index())
         };
         lasts().max().unwrap_or(0) - lasts().min().unwrap_or(0)
     }
@@ -422,10 +428,10 @@ impl World {
         let first = self.model.rows.due().range(None, 1).pop();
         let first = first.filter(|(key, _)| key.due <= time);
         let Some((key, _)) = first else {
-            self.head = None;
+            self.first_due_item = None;
             return Ok(());
         };
-        match self.head {
+        match self.first_due_item {
             Some((item, since, expired)) if item == key.item => {
                 // Each expiry takes a log entry, and lease sessions and grants queue behind them.
                 let most = DUE_ITEM_WAIT_MAX + self.entry_steps(self.model.expired - expired);
@@ -435,12 +441,12 @@ impl World {
                     ));
                 }
             }
-            _ => self.head = Some((key.item, self.now, self.model.expired)),
+            _ => self.first_due_item = Some((key.item, self.now, self.model.expired)),
         }
         Ok(())
     }
 
-    pub fn steps(&mut self, count: u64) -> Result<(), String> {
+    pub fn run_steps(&mut self, count: u64) -> Result<(), String> {
         for _ in 0..count {
             self.now += 1;
             let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
@@ -449,16 +455,16 @@ impl World {
             if !self.faults_stopped {
                 self.inject_faults();
             }
-            self.churn()?;
-            for k in 0..self.replicas.len() {
-                self.step_replica(k)?;
+            self.step_control_group()?;
+            for replica_idx in 0..self.replicas.len() {
+                self.step_replica(replica_idx)?;
             }
             self.step_edges();
             self.hold_or_release_items();
             self.write_records();
             self.step_delivery_nodes()?;
             while let Some(packet) = self.net.receive(self.now) {
-                self.deliver(packet)?;
+                self.deliver_packet(packet)?;
             }
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
@@ -467,7 +473,7 @@ impl World {
         Ok(())
     }
 
-    pub fn note(&self, text: impl FnOnce() -> String) {
+    pub fn log_trace(&self, text: impl FnOnce() -> String) {
         self.trace.note(self.now, text);
     }
 

@@ -22,7 +22,7 @@ fn single_voter() -> Group {
 
 /// Runs an election. Returns the number of messages sent before and after the first write is
 /// durable.
-fn election(group: &mut Group) -> (usize, usize) {
+fn run_election(group: &mut Group) -> (usize, usize) {
     let mut numbers = Vec::new();
     let mut count = |actions: Vec<Action>| {
         let mut sent = 0;
@@ -53,8 +53,8 @@ fn election(group: &mut Group) -> (usize, usize) {
 }
 
 #[test]
-fn a_leader_says_nothing_before_its_own_vote_is_durable() {
-    let (before, after) = election(&mut single_voter());
+fn leader_sends_nothing_before_its_own_vote_is_durable() {
+    let (before, after) = run_election(&mut single_voter());
     assert_eq!(
         before, 0,
         "the learner hears of a term that a crash would undo"
@@ -64,11 +64,11 @@ fn a_leader_says_nothing_before_its_own_vote_is_durable() {
 
 #[cfg(feature = "planted-bugs")]
 #[test]
-fn without_the_gate_the_learner_hears_of_a_term_that_is_not_durable() {
+fn no_gate_bug_sends_term_before_it_is_durable() {
     let mut group = single_voter();
-    group.plant(Some(replica::node::Mutation::NoGate));
+    group.plant(Some(replica::node::PlantedBug::NoGate));
     assert!(
-        election(&mut group).0 > 0,
+        run_election(&mut group).0 > 0,
         "the bug does not show: the scenario proves nothing"
     );
 }

@@ -89,7 +89,7 @@ fn churn() {
 }
 
 #[test]
-fn the_same_seed_twice_is_the_same_run() {
+fn runs_are_deterministic_for_a_seed() {
     for profile in Profile::ALL {
         for seed in [3, 7, 10] {
             let once = run(seed, profile, Planted::default(), false);
@@ -109,7 +109,9 @@ fn replicas_of_two_versions_raise_the_version_together() {
     let runs: Vec<_> = (1..=24)
         .map(|seed| run(seed, Profile::Versions, none, false).expect("a sound run"))
         .collect();
-    let mixed = runs.iter().filter(|outcome| outcome.mixed > 0);
+    let mixed = runs
+        .iter()
+        .filter(|outcome| outcome.old_version_replicas > 0);
     assert!(mixed.count() > 8, "hardly any run began with two versions");
     let batches: u64 = runs.iter().map(|outcome| outcome.record_batches).sum();
     assert!(batches > 100, "only {batches} batches of records");

@@ -1,4 +1,4 @@
-//! Every directed scenario passes when no bug is planted.
+//! Checks that every directed scenario passes when no bug is injected.
 
 macro_rules! passes {
     ($($name:ident,)+) => {$(

@@ -32,7 +32,7 @@ pub struct Answer {
     /// Sets the AD (authentic data) bit if the query requested it.
     pub secure: bool,
     /// Delay before the response is sent.
-    pub after: Duration,
+    pub delay: Duration,
 }
 
 /// Builds a response from `owner TYPE value` lines. MX records get preference 10, and TLSA records
@@ -72,7 +72,7 @@ pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
         recursive: true,
         authoritative: false,
         secure: false,
-        after: Duration::ZERO,
+        delay: Duration::ZERO,
     })
 }
 
@@ -96,7 +96,7 @@ impl FakeNameServer {
     }
 
     /// Starts a server on the given port.
-    pub async fn at(
+    pub async fn start_on_port(
         port: u16,
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
     ) -> FakeNameServer {
@@ -120,30 +120,32 @@ impl FakeNameServer {
         let address = udp.local_addr().unwrap();
         let queries = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
-        let (known, says) = (queries.clone(), script.clone());
+        let (query_log, script_fn) = (queries.clone(), script.clone());
         tasks.spawn(async move {
             let mut packet = [0; 4096];
             loop {
                 let (length, from) = udp.recv_from(&mut packet).await.unwrap();
                 let question = Message::from_vec(&packet[..length]).unwrap();
-                let (known, says, udp) = (known.clone(), says.clone(), udp.clone());
+                let (query_log, script_fn, udp) =
+                    (query_log.clone(), script_fn.clone(), udp.clone());
                 tokio::spawn(async move {
-                    let room = question
+                    let max_bytes = question
                         .edns
                         .as_ref()
                         .map_or(UDP_BYTES_MAX, |edns| edns.max_payload().into());
-                    if let Some(answer) = answer(&question, &known, &says, room).await {
+                    if let Some(answer) = answer(&question, &query_log, &script_fn, max_bytes).await
+                    {
                         udp.send_to(&answer, from).await.unwrap();
                     }
                 });
             }
         });
-        let known = queries.clone();
+        let query_log = queries.clone();
         tasks.spawn(async move {
             loop {
                 let (stream, _) = tcp.accept().await.unwrap();
                 if with_tcp {
-                    tokio::spawn(serve(stream, known.clone(), script.clone()));
+                    tokio::spawn(serve(stream, query_log.clone(), script.clone()));
                 }
             }
         });
@@ -179,20 +181,20 @@ async fn answer(
     question: &Message,
     queries: &Mutex<Vec<String>>,
     script: &Script,
-    room: usize,
+    max_bytes: usize,
 ) -> Option<Vec<u8>> {
     let query = question.queries.first().unwrap();
     let name = query.name().to_ascii().to_ascii_lowercase();
     let text = format!("{} {}", name.trim_end_matches('.'), query.query_type());
     let with_edns = question.edns.is_some();
-    let way = match (room, with_edns) {
+    let transport = match (max_bytes, with_edns) {
         (usize::MAX, _) => " over TCP",
         (_, true) => " with EDNS",
         _ => "",
     };
-    queries.lock().push(format!("{text}{way}"));
+    queries.lock().push(format!("{text}{transport}"));
     let response = script(&text, with_edns)?;
-    tokio::time::sleep(response.after).await;
+    tokio::time::sleep(response.delay).await;
     let mut answer = Message::new(
         question.metadata.id,
         MessageType::Response,
@@ -206,7 +208,7 @@ async fn answer(
     let mut cut = answer.clone();
     answer.add_answers(response.records);
     let bytes = answer.to_vec().unwrap();
-    if bytes.len() <= room {
+    if bytes.len() <= max_bytes {
         return Some(bytes);
     }
     cut.metadata.truncation = true;

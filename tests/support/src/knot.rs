@@ -13,17 +13,18 @@ use free_port::free_port_on;
 /// Startup timeout. Knot normally starts in tenths of a second.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Locations of `knotd`. Debian installs it outside a regular user's `PATH`.
-const PROGRAMS: [&str; 2] = ["knotd", "/usr/sbin/knotd"];
-/// Set by `tests/run --allow-missing` to skip tests that need missing programs.
-const SKIP: &str = "POSTROAD_SKIP_INTEROP";
+const KNOTD_PATHS: [&str; 2] = ["knotd", "/usr/sbin/knotd"];
+/// Name of the environment variable that `tests/run --allow-missing` sets to skip tests that need
+/// missing programs.
+const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 
 /// Returns a port that is free for UDP and TCP on all addresses, or `None` if Knot is missing and
 /// skipping is allowed.
 pub fn port(addresses: &[IpAddr]) -> Option<u16> {
     if program().is_none() {
         assert!(
-            std::env::var_os(SKIP).is_some(),
-            "knotd is missing: apt-get install knot, or set {SKIP}=1 to leave this test out"
+            std::env::var_os(SKIP_ENV_VAR).is_some(),
+            "knotd is missing: apt-get install knot, or set {SKIP_ENV_VAR}=1 to leave this test out"
         );
         eprintln!("skipped: knotd is missing");
         return None;
@@ -32,7 +33,7 @@ pub fn port(addresses: &[IpAddr]) -> Option<u16> {
 }
 
 fn program() -> Option<&'static str> {
-    PROGRAMS.into_iter().find(|program| {
+    KNOTD_PATHS.into_iter().find(|program| {
         let version = Command::new(program)
             .arg("--version")
             .stdout(Stdio::null())
@@ -54,11 +55,11 @@ pub struct Knot {
 impl Knot {
     /// Starts a server with the given zones, each a name and its records without the SOA.
     pub fn start(address: IpAddr, port: u16, zones: &[(&str, &str)]) -> Knot {
-        Knot::start_by(address, port, zones, |program| Command::new(program))
+        Knot::start_with_command(address, port, zones, |program| Command::new(program))
     }
 
     /// Like `start`, but `command` builds the command from the program's path.
-    pub fn start_by(
+    pub fn start_with_command(
         address: IpAddr,
         port: u16,
         zones: &[(&str, &str)],
@@ -82,8 +83,11 @@ impl Knot {
         let mut texts = BTreeMap::new();
         for (zone, records) in zones {
             texts.insert((*zone).to_owned(), 1);
-            fs::write(folder.join(format!("{zone}.zone")), text(zone, 1, records))
-                .expect("written");
+            fs::write(
+                folder.join(format!("{zone}.zone")),
+                zone_file(zone, 1, records),
+            )
+            .expect("written");
         }
         let program = program().expect("knotd is installed");
         let process = command(program)
@@ -99,18 +103,18 @@ impl Knot {
             listen,
             zones: texts,
         };
-        knot.wait();
+        knot.wait_until_loaded();
         knot
     }
 
     /// Replaces a zone's records and reloads it.
-    pub fn zone(&mut self, zone: &str, records: &str) {
+    pub fn replace_zone(&mut self, zone: &str, records: &str) {
         let serial = self.zones.get_mut(zone).expect("a zone of this server");
         *serial += 1;
         let serial = *serial;
         fs::write(
             self.folder.join(format!("{zone}.zone")),
-            text(zone, serial, records),
+            zone_file(zone, serial, records),
         )
         .expect("written");
         let out = self.control(&["--blocking", "zone-reload", zone]);
@@ -118,7 +122,7 @@ impl Knot {
     }
 
     /// Stops the server.
-    pub fn end(&mut self) {
+    pub fn stop(&mut self) {
         drop(self.process.kill());
         drop(self.process.wait());
     }
@@ -135,7 +139,7 @@ impl Knot {
             .expect("knotc runs")
     }
 
-    fn wait(&mut self) {
+    fn wait_until_loaded(&mut self) {
         let start = Instant::now();
         loop {
             let out = self.control(&["zone-status"]);
@@ -157,10 +161,10 @@ impl Knot {
 
 impl Drop for Knot {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 
-fn text(zone: &str, serial: u32, records: &str) -> String {
+fn zone_file(zone: &str, serial: u32, records: &str) -> String {
     format!("$ORIGIN {zone}.\n$TTL 60\n@ SOA ns1 hostmaster {serial} 3600 600 86400 60\n{records}")
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use dns::{AddressAnswer, Answer, MxAnswer, MxHost, Scripted};
 use serde_json::Value;
 
-/// Cases that share their zone.
+/// A group of SPF test cases that share one DNS zone.
 pub struct Scenario {
     /// The DNS records of the scenario.
     pub zone: Scripted,
@@ -21,7 +21,7 @@ pub struct Case {
     pub client: IpAddr,
     /// The HELO argument.
     pub helo: String,
-    /// Empty for the null sender.
+    /// The MAIL FROM address; empty for the null sender.
     pub mail_from: String,
     /// The acceptable results.
     pub results: Vec<String>,
@@ -63,20 +63,26 @@ fn texts(value: &Value) -> Vec<String> {
 }
 
 fn publish(zone: &Scripted, name: &str, records: &[Value]) {
-    let of = |kind: &'static str| records.iter().filter_map(move |record| record.get(kind));
+    let records_of = |kind: &'static str| records.iter().filter_map(move |record| record.get(kind));
     let failing = records.iter().any(|record| *record == "TIMEOUT");
     zone.set_failing(name, failing);
-    // The suite's rule: records of type SPF stand for TXT records too, unless the name has some of
-    // its own, or says NONE.
-    let kind = if of("TXT").count() > 0 { "TXT" } else { "SPF" };
+    // Follow the suite's rule: records of type SPF also count as TXT records, unless the name has
+    // TXT records of its own or has `TXT: NONE`.
+    let kind = if records_of("TXT").count() > 0 {
+        "TXT"
+    } else {
+        "SPF"
+    };
     let bytes = |value: &Value| texts(value).concat().chars().map(|c| c as u8).collect();
-    let txt = of(kind).filter(|value| **value != "NONE").map(bytes);
+    let txt = records_of(kind)
+        .filter(|value| **value != "NONE")
+        .map(bytes);
     match txt.collect::<Vec<Vec<u8>>>() {
         txt if !txt.is_empty() => zone.set_txt(name, Answer::Found(txt)),
         _ if !failing => zone.set_txt(name, Answer::NoRecords),
         _ => {}
     }
-    let addresses = of("A").chain(of("AAAA"));
+    let addresses = records_of("A").chain(records_of("AAAA"));
     let addresses: Vec<IpAddr> = addresses.map(|a| text(a).parse().unwrap()).collect();
     if !addresses.is_empty() {
         zone.set_addresses(name, AddressAnswer::Found(addresses));
@@ -85,13 +91,16 @@ fn publish(zone: &Scripted, name: &str, records: &[Value]) {
         preference: mx[0].as_u64().unwrap().try_into().unwrap(),
         host: text(&mx[1]),
     };
-    if of("MX").count() > 0 {
-        zone.set_mx(name, MxAnswer::Hosts(of("MX").map(host).collect()));
+    if records_of("MX").count() > 0 {
+        zone.set_mx(name, MxAnswer::Hosts(records_of("MX").map(host).collect()));
     }
-    if of("PTR").count() > 0 {
-        zone.set_ptr(address(name), Answer::Found(of("PTR").map(text).collect()));
+    if records_of("PTR").count() > 0 {
+        zone.set_ptr(
+            address(name),
+            Answer::Found(records_of("PTR").map(text).collect()),
+        );
     }
-    for target in of("CNAME") {
+    for target in records_of("CNAME") {
         zone.set_alias(name, &text(target));
     }
 }

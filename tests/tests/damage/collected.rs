@@ -18,37 +18,38 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
-/// The record type of `RELOCATED_BODY`.
+/// The log record type number of `RELOCATED_BODY`, a message body that was rewritten elsewhere in
+/// the log.
 const RELOCATED_BODY: u8 = 6;
 /// One in this many messages stays queued, so that every segment has bodies to copy when it is
 /// collected.
-const PARKED_ONE_IN: u64 = 10;
+const DEFERRED_ONE_IN: u64 = 10;
 /// Number of relocated bodies to wait for.
-const COPIES: usize = 40;
+const RELOCATED_BODIES_MIN: usize = 40;
 /// Number of records to corrupt, split among the header, the body and the collector's digest.
 const CORRUPTED_COUNT: usize = 4 * 3;
 /// A message count that no test reaches.
-const ENDLESS: u64 = 1_000_000;
+const UNREACHABLE_COUNT: u64 = 1_000_000;
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn is_parked(id: u64) -> bool {
-    id % PARKED_ONE_IN == PARKED_ONE_IN - 1
+fn is_deferred(id: u64) -> bool {
+    id % DEFERRED_ONE_IN == DEFERRED_ONE_IN - 1
 }
 
 /// Returns the records that the garbage collector has copied so far.
 fn copies(data: &Path) -> Vec<Record> {
     // A segment may be deleted during the read. The caller polls again.
     let all = records(data).unwrap_or_default();
-    let copied = |r: &Record| r.kind == RELOCATED_BODY && r.is_collected();
+    let copied = |r: &Record| r.kind == RELOCATED_BODY && r.is_in_gc_segment();
     all.into_iter().filter(copied).collect()
 }
 
 /// Returns the IDs of the messages in a record.
-fn ids(record: &Record) -> Vec<u64> {
+fn message_ids(record: &Record) -> Vec<u64> {
     let bytes = std::fs::read(&record.file).unwrap();
     let from = record.offset + HEADER_BYTES;
-    let text = String::from_utf8_lossy(&bytes[from..from + record.payload]);
+    let text = String::from_utf8_lossy(&bytes[from..from + record.payload_len]);
     let begun = text.split("\nX-Id: ").skip(1);
     begun
         .filter_map(|rest| rest.split('\r').next()?.parse().ok())
@@ -60,7 +61,7 @@ fn ids(record: &Record) -> Vec<u64> {
 fn live_copies(data: &Path) -> BTreeMap<(u32, u64), Vec<Record>> {
     let mut living: BTreeMap<_, Vec<Record>> = BTreeMap::new();
     for copy in copies(data) {
-        if ids(&copy).into_iter().any(is_parked) {
+        if message_ids(&copy).into_iter().any(is_deferred) {
             living.entry(copy.entry()).or_default().push(copy);
         }
     }
@@ -68,13 +69,13 @@ fn live_copies(data: &Path) -> BTreeMap<(u32, u64), Vec<Record>> {
 }
 
 /// Sends mail until enough bodies are relocated, then waits for collection to stop.
-async fn collect(cluster: &mut Cluster, client: &mut Client) {
-    let data = cluster.data(DAMAGED_NODE);
+async fn send_until_collected(cluster: &mut Cluster, client: &mut Client) {
+    let data = cluster.data_dir(DAMAGED_NODE);
     let until = Instant::now() + WAIT_TIMEOUT;
     let mut seen = 0;
-    while seen < COPIES {
+    while seen < RELOCATED_BODIES_MIN {
         cluster.check_all_running().unwrap();
-        let refusals = client.ledger.refusals();
+        let refusals = client.attempt_log.refusals();
         assert!(Instant::now() < until, "{seen} copies; {refusals:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
         seen = copies(&data).len();
@@ -94,16 +95,19 @@ async fn collect(cluster: &mut Cluster, client: &mut Client) {
 }
 
 /// Retries all waiting items, which makes the leader read their bodies.
-async fn retry(admin: &QueueClient) {
+async fn retry_waiting_items(admin: &QueueClient) {
     let waiting = ItemFilter {
         state: "Waiting".to_owned(),
         ..ItemFilter::default()
     };
-    // Items of a leaderless shard are retried automatically a little later.
+    // Ignore errors: items of a leaderless shard are retried automatically a little later.
     if let Ok((items, _)) = admin.admin().list(&waiting, 1_000).await {
         let items = items.into_iter().filter_map(|i| i.item).collect();
         let (action, reason) = (AdminAction::Retry, "its body is to be read");
-        let _ = admin.admin().act(action, items, "test", reason).await;
+        let _ = admin
+            .admin()
+            .apply_action(action, items, "test", reason)
+            .await;
     }
 }
 
@@ -135,8 +139,8 @@ fn corrupt_copies(data: &Path) -> BTreeSet<(u32, u64)> {
         "{} living copies",
         living.len()
     );
-    let hit: Vec<_> = living.into_iter().take(CORRUPTED_COUNT).collect();
-    for (n, (_, copies)) in hit.iter().enumerate() {
+    let corrupted: Vec<_> = living.into_iter().take(CORRUPTED_COUNT).collect();
+    for (n, (_, copies)) in corrupted.iter().enumerate() {
         for copy in copies {
             let at = match n % 3 {
                 0 => copy.offset + 20,
@@ -146,44 +150,46 @@ fn corrupt_copies(data: &Path) -> BTreeSet<(u32, u64)> {
             flip_bit(&copy.file, at).unwrap();
         }
     }
-    // Apart from the scrubber, only referenced records of these segments are read, so segment
-    // headers and batch ends may be corrupt too.
-    let segment = &hit[0].1[0].file;
+    // Also corrupt a segment header and a batch end. The node must tolerate this: apart from the
+    // scrubber, it reads only referenced records of these segments.
+    let segment = &corrupted[0].1[0].file;
     flip_bit(segment, 20).unwrap();
     let all = records(data).unwrap();
     let end = all.iter().find(|r| r.kind == 9 && r.file == *segment);
     let end = end.expect("each batch has an end");
     flip_bit(segment, end.offset + 60).unwrap();
-    hit.into_iter().map(|(entry, _)| entry).collect()
+    corrupted.into_iter().map(|(entry, _)| entry).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
-    let verdict = move |id| match is_parked(id) && !gate.load(Ordering::SeqCst) {
+    let verdict = move |id| match is_deferred(id) && !gate.load(Ordering::SeqCst) {
         true => Verdict::Defer,
         false => Verdict::Accept,
     };
-    let sink = Sink::with(Box::new(verdict), Duration::ZERO).await.unwrap();
+    let sink = Sink::start_with_verdicts(Box::new(verdict), Duration::ZERO)
+        .await
+        .unwrap();
     let mut spec = Spec::full(&[("live.test", sink.port), ("parked.test", sink.port)]);
     (spec.edges, spec.deliveries) = (1, 1);
     // A small disk comes under pressure early, so the collector waits seconds instead of a minute.
     for name in HEALTHY_NODES.into_iter().chain([DAMAGED_NODE]) {
         let disk = ["--disk-bytes", "64MiB", "--segment-bytes", "1MiB"];
-        spec = spec.with(name, &disk);
+        spec = spec.with_args(name, &disk);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut domains = vec!["live.test"; PARKED_ONE_IN as usize - 1];
+    let mut domains = vec!["live.test"; DEFERRED_ONE_IN as usize - 1];
     domains.push("parked.test");
     let load = Load {
         size_range: (12_000, 36_000),
-        ..Load::new(ENDLESS, &domains)
+        ..Load::new(UNREACHABLE_COUNT, &domains)
     };
     let mut client = Client::start(&cluster.edges, load);
-    collect(&mut cluster, &mut client).await;
+    send_until_collected(&mut cluster, &mut client).await;
     stop(&mut cluster).await.unwrap();
     // Remove the disk pressure, so that live bodies are not moved again.
     cluster
@@ -192,35 +198,37 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
 
     // Startup does not read the collector's segments. Corruption is found on read and repaired from
     // another replica.
-    let data = cluster.data(DAMAGED_NODE);
-    let hit = corrupt_copies(&data);
+    let data = cluster.data_dir(DAMAGED_NODE);
+    let corrupted = corrupt_copies(&data);
     let from = cluster.full_log(DAMAGED_NODE).unwrap().len();
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     for other in [1, 3] {
         admin.admin().move_leaders(other).await.unwrap();
     }
     wait_until_leads_all(&admin).await;
-    retry(&admin).await;
-    wait_until_repaired(&mut cluster, from, &hit).await.unwrap();
+    retry_waiting_items(&admin).await;
+    wait_until_repaired(&mut cluster, from, &corrupted)
+        .await
+        .unwrap();
     wait_for_healthy_nodes(&mut cluster).await.unwrap();
     tokio::time::sleep(FLUSH_WAIT).await;
     let output = cluster.full_log(DAMAGED_NODE).unwrap();
     assert_eq!(
         repaired_entries(&output[from..]),
-        hit,
+        corrupted,
         "nothing else was damaged"
     );
     stop(&mut cluster).await.unwrap();
 
-    // Repaired bodies are written to the log, whose batches startup accepts only if they are
-    // intact.
+    // Repaired bodies are written to the Raft log, which startup does verify. Corrupt a record
+    // header there: the node must refuse to start.
     let all = records(&data).unwrap();
     let again: Vec<&Record> = all
         .iter()
-        .filter(|r| r.kind == RELOCATED_BODY && !r.is_collected())
+        .filter(|r| r.kind == RELOCATED_BODY && !r.is_in_gc_segment())
         .collect();
     let of: BTreeSet<_> = again.iter().map(|r| r.entry()).collect();
-    assert!(hit.is_subset(&of), "{hit:?} and {of:?}");
+    assert!(corrupted.is_subset(&of), "{corrupted:?} and {of:?}");
     let before = all_files(&data.join("log")).unwrap();
     flip_bit(&again[0].file, again[0].offset + 20).unwrap();
     let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
@@ -234,14 +242,14 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     let after = all_files(&data.join("log")).unwrap();
     assert_eq!(after, before, "nothing is deleted");
     let more = Load {
-        first: 2 * ENDLESS,
+        first_id: 2 * UNREACHABLE_COUNT,
         ..Load::new(20, &["live.test"])
     };
     let mut meanwhile = Client::start(&cluster.edges, more);
     meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     flip_bit(&again[0].file, again[0].offset + 20).unwrap();
 
-    // Corrupt repaired bodies are fetched again.
+    // Corrupt a repaired body: the node must fetch it from another replica again.
     let last = again[again.len() - 1].entry();
     for record in again.iter().filter(|r| r.entry() == last) {
         flip_bit(&record.file, record.body_offset()).unwrap();
@@ -252,17 +260,18 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
         .await
         .unwrap();
 
-    // All mail is delivered, read from this node's disk.
+    // Let the next hop accept everything. The corrupted node leads all shards, so all mail is read
+    // from its disk.
     wait_until_leads_all(&admin).await;
     open.store(true, Ordering::SeqCst);
     let until = Instant::now() + WAIT_TIMEOUT;
     while cluster.queued(&admin).await.unwrap_or(1) > 0 {
         assert!(Instant::now() < until, "the queue is not empty");
-        retry(&admin).await;
+        retry_waiting_items(&admin).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     for client in [&client, &meanwhile] {
-        let tally = judge(client, &[&sink], &[]);
+        let tally = check_delivery(client, &[&sink], &[]);
         println!("{tally}");
         tally.assert_ok();
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use harness::process::damage::{
-    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files, deliver,
-    fill_and_stop, start, stop, wait_for_healthy_nodes,
+    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files,
+    deliver_and_verify, fill_and_stop, start, stop, wait_for_healthy_nodes,
 };
 use harness::process::records::flip_bit;
 use harness::process::{Client, Cluster, Load, Sink};
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after startup within which nodes have finished announcing themselves.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// The entries of a queue node's data directory. `LOCK` is empty; only the lock on it matters.
-const FILES: [&str; 7] = [
+const DATA_DIR_ENTRIES: [&str; 7] = [
     "IDENTITY",
     "LOCK",
     "NODES",
@@ -31,15 +31,15 @@ const FILES: [&str; 7] = [
     "meta",
 ];
 /// Domain of undelivered mail that fills the metadata store.
-const BALLAST: &str = "ballast.test";
+const FILLER_DOMAIN: &str = "ballast.test";
 /// Number of concurrent filler appends.
 const CONCURRENT_APPENDS: usize = 16;
 /// Items per filler message. Seven items with the maximum number of recipients make the largest
 /// envelope that an edge may send.
-const ITEMS: usize = 7;
+const ITEMS_PER_MESSAGE: usize = 7;
 const RECIPIENTS_PER_ITEM: usize = 100;
 
-async fn some_mail(sink: &Sink) -> (Cluster, Client) {
+async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
     let load = Load::new(20, &["d0.test"]);
     fill_and_stop(sink, "4MiB", load).await.unwrap()
 }
@@ -65,25 +65,28 @@ async fn read_when_stable(file: &Path) -> Vec<u8> {
     read
 }
 
-/// `IDENTITY` is covered elsewhere in `damage`. Corruption in `snap-in` is caught by a checksum on
-/// every read (see the `snapshot` unit tests). That window is too short to hit from outside, and
-/// startup discards the directory.
+/// Corrupts each auxiliary file in a node's data directory. `IDENTITY` is covered in `records.rs`.
+/// Incoming snapshots in `snap-in` are checksummed on every read (see the `snapshot` unit tests);
+/// they exist too briefly to corrupt from outside, and startup discards the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     let sink = Sink::start().await.unwrap();
-    let (mut cluster, client) = some_mail(&sink).await;
-    let data = cluster.data(DAMAGED_NODE);
+    let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
+    let data = cluster.data_dir(DAMAGED_NODE);
     let names = std::fs::read_dir(&data).unwrap().map(|entry| {
         let name = entry.unwrap().file_name();
         name.into_string().unwrap()
     });
     let mut names: Vec<String> = names.filter(|name| name != "snap-in").collect();
     names.sort();
-    assert_eq!(names, FILES, "a new file: what does damage of it do?");
+    assert_eq!(
+        names, DATA_DIR_ENTRIES,
+        "a new file: what does damage of it do?"
+    );
     assert_eq!(std::fs::read(data.join("LOCK")).unwrap(), b"");
 
-    // The control group's leader resends the node list. Corrupt the checksum, the middle and the
-    // end.
+    // Corrupt the node list in its checksum, middle and end. Each time, the control group's leader
+    // must restore it.
     let nodes = data.join("NODES");
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let whole = read_when_stable(&nodes).await;
@@ -95,7 +98,8 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
         stop(&mut cluster).await.unwrap();
     }
 
-    // Mail does not depend on the history. Its crates test what damage does to events.
+    // Corrupt the event history. The node must still start, because mail does not depend on it. The
+    // history crates test the effect on events.
     for file in all_files(&data.join("history")).unwrap().into_keys() {
         let bytes = std::fs::metadata(&file).unwrap().len() as usize;
         if bytes > 0 {
@@ -106,8 +110,8 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     stop(&mut cluster).await.unwrap();
 
-    // Files that are never read: a half-written replacement, an uninstalled snapshot and a spare
-    // segment.
+    // Files that are never read must not prevent startup: half-written replacements, an uninstalled
+    // snapshot and a corrupt spare segment.
     for name in ["IDENTITY.new", "NODES.new"] {
         std::fs::write(data.join(name), "postroad sto").unwrap();
     }
@@ -141,7 +145,9 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     wait_for_healthy_nodes(&mut cluster).await.unwrap();
     std::fs::remove_file(&aside).unwrap();
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    deliver(&mut cluster, &[&client], &sink).await.unwrap();
+    deliver_and_verify(&mut cluster, &[&client], &sink)
+        .await
+        .unwrap();
 }
 
 /// Returns the metadata journals, oldest first. All but the last are sealed.
@@ -158,24 +164,24 @@ fn journals(data: &Path) -> Vec<PathBuf> {
 }
 
 /// Appends a message with an envelope of nearly 256 KiB, using maximum-length addresses.
-async fn append_ballast(client: &QueueClient) {
+async fn append_filler_message(client: &QueueClient) {
     let id = client.new_message_id(queue::wall_ms(), rand::random());
     let shard = client.view().shard_of(id);
     let body = Bytes::from_static(b"Subject: ballast\r\n\r\n");
-    let mut message = queue::message(id, &format!("r@{BALLAST}"), &body);
+    let mut message = queue::message(id, &format!("r@{FILLER_DOMAIN}"), &body);
     let recipient = |number: usize| v1::RecipientFacts {
         address: format!("{number:0>64}@{}.test", "x".repeat(250)),
         ..Default::default()
     };
     let item = |item: usize| v1::ItemFacts {
-        destination: BALLAST.to_owned(),
+        destination: FILLER_DOMAIN.to_owned(),
         recipients: (item * RECIPIENTS_PER_ITEM..(item + 1) * RECIPIENTS_PER_ITEM)
             .map(recipient)
             .collect(),
         ..Default::default()
     };
     let facts = message.facts.as_mut().expect("they were just made");
-    facts.items = (0..ITEMS).map(item).collect();
+    facts.items = (0..ITEMS_PER_MESSAGE).map(item).collect();
     let result = client.append(shard, What::Append(message)).await;
     // `AlreadyQueued` means that the response to the first attempt was lost.
     let taken = [AppendResult::Created, AppendResult::AlreadyQueued];
@@ -188,7 +194,7 @@ async fn seal_a_journal(client: &QueueClient, data: &Path) {
     let mut count = 0;
     while journals(data).len() < 2 {
         assert!(Instant::now() < until, "{count} messages fill no journal");
-        let appends = (0..CONCURRENT_APPENDS).map(|_| append_ballast(client));
+        let appends = (0..CONCURRENT_APPENDS).map(|_| append_filler_message(client));
         futures::future::join_all(appends).await;
         count += CONCURRENT_APPENDS;
     }
@@ -200,11 +206,11 @@ async fn seal_a_journal(client: &QueueClient, data: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
     let sink = Sink::start().await.unwrap();
-    let (mut cluster, client) = some_mail(&sink).await;
+    let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     let appender = cluster.appender().unwrap();
     appender.ready(Duration::from_secs(10)).await.unwrap();
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    let data = cluster.data(DAMAGED_NODE);
+    let data = cluster.data_dir(DAMAGED_NODE);
     seal_a_journal(&appender, &data).await;
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
@@ -213,7 +219,7 @@ async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
     let sealed = &journals[0];
     let bytes = std::fs::read(sealed).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    // In the first batch, in the middle, in the last one.
+    // Corrupt the journal's first batch, its middle and its last batch in turn.
     for at in [40, end / 2, end - 20] {
         let before = all_files(&data).unwrap();
         flip_bit(sealed, at).unwrap();
@@ -229,20 +235,25 @@ async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
         flip_bit(sealed, at).unwrap();
         assert!(std::fs::read(sealed).unwrap() == bytes, "nothing changed");
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
-        append_ballast(&appender).await;
+        append_filler_message(&appender).await;
     }
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let ballast = ItemFilter {
-        destination: BALLAST.to_owned(),
+        destination: FILLER_DOMAIN.to_owned(),
         ..ItemFilter::default()
     };
     let (items, more) = admin.admin().list(&ballast, 20_000).await.unwrap();
     assert!(!more && items.len() > 1_000, "{} items", items.len());
     let items = items.into_iter().filter_map(|i| i.item).collect();
     let drop = AdminAction::Drop;
-    let dropped = admin.admin().act(drop, items, "test", "ballast").await;
+    let dropped = admin
+        .admin()
+        .apply_action(drop, items, "test", "ballast")
+        .await;
     dropped.unwrap();
-    deliver(&mut cluster, &[&client], &sink).await.unwrap();
+    deliver_and_verify(&mut cluster, &[&client], &sink)
+        .await
+        .unwrap();
 }

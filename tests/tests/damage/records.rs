@@ -10,7 +10,8 @@ use std::path::PathBuf;
 
 use harness::process::damage::{
     DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files, copy_all,
-    deliver, fill_and_stop, log_tail, start, stop, wait_for_healthy_nodes, wait_until_repaired,
+    deliver_and_verify, fill_and_stop, log_tail, start, stop, wait_for_healthy_nodes,
+    wait_until_repaired,
 };
 use harness::process::records::{HEADER_BYTES, Record, flip_bit, records};
 use harness::process::{Client, Cluster, Load, Sink, Spec, size};
@@ -28,7 +29,7 @@ async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
 async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     let sink = Sink::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
-    let data = cluster.data(DAMAGED_NODE);
+    let data = cluster.data_dir(DAMAGED_NODE);
     // Covers all types except `RELOCATED_BODY`, which an undamaged log lacks. Types 4, 5 and 8 are
     // never written; finding one fails the test.
     let all = records(&data).unwrap();
@@ -38,7 +39,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
             .cloned()
             .unwrap_or_else(|| panic!("no {what} in {} records", all.len()))
     };
-    let body = |r: &Record| r.kind == 1 && r.payload > 3_000;
+    let body = |r: &Record| r.kind == 1 && r.payload_len > 3_000;
     let (entry, hard_state, state, mark, end) = (
         first("body", &body),
         first("HARDSTATE", &|r| r.kind == 2),
@@ -105,20 +106,21 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         let started = start(&mut cluster).await.unwrap();
         println!("{what}: {started:?}");
         match started {
-            StartOutcome::Refused(said) => {
+            StartOutcome::Refused(output) => {
                 let always = REFUSAL_PHRASES.iter().filter(|_| what != "IDENTITY");
-                let has_advice = text.iter().chain(always).all(|t| said.contains(t));
-                assert!(has_advice, "{what}: {said}");
+                let has_advice = text.iter().chain(always).all(|t| output.contains(t));
+                assert!(has_advice, "{what}: {output}");
             }
-            // Some metadata bytes are unused or dispensable.
+            // The node may start despite corrupt metadata, because some metadata bytes are unused
+            // or dispensable.
             StartOutcome::Ready => {
                 assert!(what.starts_with("metadata"), "{what}");
                 stop(&mut cluster).await.unwrap();
             }
         }
         let after = all_files(&data).unwrap();
-        // The metadata store cleans up when it opens. Anything that it drops is still in the log or
-        // on other replicas.
+        // Check that no file was deleted. Exclude the metadata store, which cleans up when it
+        // opens; anything that it drops is still in the log or on other replicas.
         let ours = before
             .keys()
             .filter(|path| !path.starts_with(data.join("meta")))
@@ -140,9 +142,9 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         }
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
     }
-    // The other nodes kept accepting mail.
+    // Check that the healthy nodes still accept mail.
     let more = Load {
-        first: 1_000_000,
+        first_id: 1_000_000,
         ..Load::new(20, &["d0.test"])
     };
     let mut meanwhile = Client::start(&cluster.edges, more);
@@ -150,7 +152,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
 
     // Padding after a batch is ignored, and corrupt bodies are repaired from another replica.
     let gap = all.iter().zip(all.iter().skip(1)).find(|(a, b)| {
-        a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER_BYTES + a.payload
+        a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER_BYTES + a.payload_len
     });
     flip_bit(&gap.unwrap().0.file, gap.unwrap().1.offset - 1).unwrap();
     let bodies: Vec<&Record> = all.iter().filter(|r| body(r)).take(5).collect();
@@ -164,7 +166,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    deliver(&mut cluster, &[&client, &meanwhile], &sink)
+    deliver_and_verify(&mut cluster, &[&client, &meanwhile], &sink)
         .await
         .unwrap();
 }
@@ -179,7 +181,7 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     // Write more segments, so that later ones record the first as truncated.
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let more = Load {
-        first: 1_000_000,
+        first_id: 1_000_000,
         size_range: (3_000, 9_000),
         ..Load::new(size(600, 2_000), &["d0.test"])
     };
@@ -187,10 +189,10 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     second.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
-    let all = records(&cluster.data(DAMAGED_NODE)).unwrap();
+    let all = records(&cluster.data_dir(DAMAGED_NODE)).unwrap();
     let oldest = all[0].file.clone();
     let bodies = all.iter().filter(|r| r.file == oldest && r.kind == 1);
-    let bodies = bodies.filter(|r| r.payload > 3_000);
+    let bodies = bodies.filter(|r| r.payload_len > 3_000);
     let bodies: BTreeSet<_> = bodies.map(Record::entry).collect();
     assert!(
         bodies.len() > 20,
@@ -199,12 +201,12 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
         oldest.display()
     );
     std::fs::remove_file(&oldest).unwrap();
-    if let StartOutcome::Refused(said) = start(&mut cluster).await.unwrap() {
+    if let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() {
         assert!(
-            said.contains("are missing") && said.contains("add a new node id"),
-            "{said}"
+            output.contains("are missing") && output.contains("add a new node id"),
+            "{output}"
         );
-        return deliver(&mut cluster, &[&client, &second], &sink)
+        return deliver_and_verify(&mut cluster, &[&client, &second], &sink)
             .await
             .unwrap();
     }
@@ -215,10 +217,10 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
-    // The node is fully repaired.
+    // After the repair, the node must start without reporting a missing segment.
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     assert!(!log_tail(&mut cluster).contains(missing));
-    deliver(&mut cluster, &[&client, &second], &sink)
+    deliver_and_verify(&mut cluster, &[&client, &second], &sink)
         .await
         .unwrap();
 }
@@ -231,17 +233,17 @@ async fn trap_14_node_with_identity_but_no_log_refuses_to_start() {
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     cluster.kill(DAMAGED_NODE).unwrap();
-    let data = cluster.data(DAMAGED_NODE);
+    let data = cluster.data_dir(DAMAGED_NODE);
     for part in ["log", "meta"] {
         std::fs::remove_dir_all(data.join(part)).unwrap();
     }
-    let StartOutcome::Refused(said) = start(&mut cluster).await.unwrap() else {
+    let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
         panic!("it took part again");
     };
-    let has_advice = REFUSAL_PHRASES.iter().all(|t| said.contains(t));
+    let has_advice = REFUSAL_PHRASES.iter().all(|t| output.contains(t));
     assert!(
-        has_advice && said.contains("took part in the cluster"),
-        "{said}"
+        has_advice && output.contains("took part in the cluster"),
+        "{output}"
     );
     wait_for_healthy_nodes(&mut cluster).await.unwrap();
 }

@@ -59,7 +59,7 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let load = |first, count| Load {
         size_range: (3_000, 9_000),
-        first,
+        first_id: first,
         ..Load::new(count, &["d0.test"])
     };
     let mut client = Client::start(&cluster.edges, load(0, COUNT - 10));
@@ -69,11 +69,11 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
     let mut last = Client::start(&cluster.edges, load(COUNT - 10, 10));
     last.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.kill("queue-1").unwrap();
-    let data = cluster.data("queue-1");
+    let data = cluster.data_dir("queue-1");
     let all = records(&data).unwrap();
     let bodies: Vec<&Record> = all
         .iter()
-        .filter(|r| r.kind == 1 && r.payload > 3_000)
+        .filter(|r| r.kind == 1 && r.payload_len > 3_000)
         .collect();
     assert_eq!(bodies.len() as u64, COUNT);
     flip_bit(&bodies[3].file, bodies[3].body_offset()).unwrap();

@@ -5,11 +5,11 @@ use std::process::Command;
 use anyhow::ensure;
 use harness::child::run;
 
-use super::world::{Spec, until};
-use super::{ARRIVAL_TIMEOUT, content, with_world};
+use super::world::{Spec, poll_until};
+use super::{ARRIVAL_TIMEOUT, content, with_test_env};
 
-/// Sends a file in 7-byte chunks, which split CRLFs and leading dots, then in 64 KiB chunks. The
-/// last chunk is empty.
+/// Python script that sends a file with BDAT: first in 7-byte chunks, which split CRLFs and leading
+/// dots, then in 64 KiB chunks. The last chunk is empty.
 const CLIENT: &str = r#"
 import smtplib, sys
 client = smtplib.SMTP(sys.argv[1], local_hostname="client.test")
@@ -30,7 +30,7 @@ client.quit()
 
 #[test]
 fn bdat_message_is_relayed_unchanged() {
-    with_world(Spec::default(), |world| {
+    with_test_env(Spec::default(), |world| {
         let mut sent = content("chunks");
         sent.extend(b".a line that DATA would stuff\n".repeat(50_000));
         let file = tempfile::NamedTempFile::new()?;
@@ -40,12 +40,12 @@ fn bdat_message_is_relayed_unchanged() {
             .arg(file.path()))?;
         let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
-        // Postfix counts the commands of a session when that ends.
+        // Postfix logs a session's command counts when the session ends.
         ensure!(
-            until(ARRIVAL_TIMEOUT, || world.back_log().contains(" bdat=")),
+            poll_until(ARRIVAL_TIMEOUT, || world.next_hop_log().contains(" bdat=")),
             "Postfix got no BDAT"
         );
-        ensure!(!world.back_log().contains(" data="), "Postfix got DATA");
+        ensure!(!world.next_hop_log().contains(" data="), "Postfix got DATA");
         Ok(())
     });
 }

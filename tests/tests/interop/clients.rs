@@ -12,7 +12,7 @@ use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
 
-use super::relay::{ADDRESS, Account, NAME, PORTS, Relay};
+use super::relay::{ADDRESS, Account, PORTS, RELAY_HOSTNAME, Relay};
 
 /// The recipient of every client's message.
 pub const RECIPIENT: &str = "bob@example.com";
@@ -98,7 +98,7 @@ impl Client {
         account: &Account,
     ) -> Result<(bool, String)> {
         if self == Client::Lettre {
-            return lettre(relay, security, mechanism, account);
+            return send_with_lettre(relay, security, mechanism, account);
         }
         let mut command = self.command(relay, security, mechanism, account)?;
         let output = command.output();
@@ -129,7 +129,7 @@ impl Client {
         let certificate = relay.certificate();
         let certificate = certificate.to_str().context("a name")?;
         let port = port(security).to_string();
-        let server = format!("{NAME}:{port}");
+        let server = format!("{RELAY_HOSTNAME}:{port}");
         let word = match security {
             Security::StartTls => "starttls",
             Security::Tls => "tls",
@@ -137,7 +137,7 @@ impl Client {
         };
         // The arguments that every program in `tests/clients` takes.
         let arguments = [
-            NAME,
+            RELAY_HOSTNAME,
             &port,
             word,
             certificate,
@@ -188,7 +188,10 @@ impl Client {
             Client::Msmtp => {
                 command = relay.command("msmtp");
                 command
-                    .args([&format!("--host={NAME}"), &format!("--port={port}")])
+                    .args([
+                        &format!("--host={RELAY_HOSTNAME}"),
+                        &format!("--port={port}"),
+                    ])
                     .args(match security {
                         Security::StartTls => &["--tls=on"][..],
                         Security::Tls => &["--tls=on", "--tls-starttls=off"],
@@ -216,12 +219,12 @@ impl Client {
             Client::Nodemailer => {
                 command = relay.command("node");
                 command
-                    .arg(self.fetched()?.join("send.js"))
+                    .arg(self.library_dir()?.join("send.js"))
                     .args(arguments)
                     .env("NODE_EXTRA_CA_CERTS", certificate);
             }
             Client::JakartaMail => {
-                let here = self.fetched()?;
+                let here = self.library_dir()?;
                 command = relay.command("java");
                 command
                     // The JVM runs for only a second, so its optimizations cost more than they
@@ -232,7 +235,7 @@ impl Client {
                     .args(arguments);
             }
             Client::Go => {
-                command = relay.command(self.fetched()?.join("send"));
+                command = relay.command(self.library_dir()?.join("send"));
                 command.args(arguments);
             }
             Client::Lettre => bail!("lettre is a part of this process"),
@@ -240,7 +243,7 @@ impl Client {
         Ok(command)
     }
 
-    fn fetched(self) -> Result<PathBuf> {
+    fn library_dir(self) -> Result<PathBuf> {
         let language = self.language().context("it is fetched")?;
         fetch(language)?.context("its language is left out")
     }
@@ -255,14 +258,14 @@ fn port(security: Security) -> u16 {
     }
 }
 
-fn lettre(
+fn send_with_lettre(
     relay: &Relay,
     security: Security,
     mechanism: &str,
     account: &Account,
 ) -> Result<(bool, String)> {
     let certificate = Certificate::from_pem(&fs::read(relay.certificate())?)?;
-    let tls = TlsParameters::builder(NAME.to_owned())
+    let tls = TlsParameters::builder(RELAY_HOSTNAME.to_owned())
         .certificate_store(CertificateStore::None)
         .add_root_certificate(certificate)
         .build()?;

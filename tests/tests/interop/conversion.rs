@@ -8,24 +8,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use mail_parser::{Message, MessageParser, MimeHeaders, PartType};
 
-use super::forms::{Form, ThirdPartySigners};
+use super::forms::{MessageKind, ThirdPartySigners};
 use super::next_hops::{NextHop, Server};
-use super::signatures::{Key, Smime, signers};
-use super::world::{SIGNED, Spec, World};
-use super::{Dialogue, Report, with_world};
+use super::signatures::{Key, Smime, verified_dkim_domains};
+use super::world::{SIGNED_DOMAIN, Spec, TestEnv};
+use super::{Dsn, SmtpSession, with_test_env};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conversion.md");
 /// Environment variable that makes the test write its results to the page.
 const WRITE_TABLE_ENV: &str = "POSTROAD_WRITE_TABLE";
 /// Timeout for all messages to arrive or bounce on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: usize = 998;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One message to one server.
+/// One cell of the outcome table: a kind of message sent to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cell {
-    form: Form,
+    form: MessageKind,
     /// Whether the relay signs the message.
     is_signed: bool,
     server: Server,
@@ -33,7 +33,7 @@ struct Cell {
 
 #[test]
 fn every_message_arrives_readable_or_bounces() {
-    measure(&[
+    check_outcome_table(&[
         Server::Postfix,
         Server::PostfixAscii,
         Server::PostfixSevenBit,
@@ -45,17 +45,17 @@ fn every_message_arrives_readable_or_bounces() {
 #[test]
 #[ignore = "fetches Exim from Debian's packages"]
 fn every_message_arrives_readable_at_exim_or_bounces() {
-    measure(&[Server::Exim, Server::EximSevenBit]);
+    check_outcome_table(&[Server::Exim, Server::EximSevenBit]);
 }
 
-fn measure(servers: &'static [Server]) {
+fn check_outcome_table(servers: &'static [Server]) {
     let spec = Spec {
         next_hops: servers,
         ..Spec::default()
     };
-    with_world(spec, |world| {
+    with_test_env(spec, |world| {
         let page = fs::read_to_string(PAGE)?;
-        let measured = fill(&page, &all(world, servers)?)?;
+        let measured = fill_tables(&page, &collect_outcomes(world, servers)?)?;
         if std::env::var_os(WRITE_TABLE_ENV).is_some() {
             fs::write(PAGE, measured)?;
         } else if page != measured {
@@ -68,7 +68,7 @@ fn measure(servers: &'static [Server]) {
 }
 
 /// Sends each message to all servers and returns the outcomes.
-fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
+fn collect_outcomes(world: &TestEnv, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
     let dir = tempfile::tempdir()?;
     let smime = Smime::new(dir.path())?;
     let other = Key::new("other.test")?;
@@ -77,14 +77,14 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
         smime: &smime,
     };
     let mut sent = Vec::new();
-    for form in Form::ALL {
+    for form in MessageKind::ALL {
         for is_signed in [false, true] {
-            let content = form.content(author(is_signed), &others)?;
+            let content = form.content(author_domain(is_signed), &others)?;
             send(world, form, is_signed, &content)?;
             sent.push((form, is_signed, content));
         }
     }
-    let until = Instant::now() + LIMIT;
+    let until = Instant::now() + DELIVERY_TIMEOUT;
     let (mut found, mut faults) = (BTreeMap::new(), Vec::new());
     for (form, is_signed, content) in &sent {
         for next_hop in &world.next_hops {
@@ -94,7 +94,7 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
                 server: next_hop.server,
             };
             let outcome =
-                await_one(world, next_hop, cell, until).and_then(|arrival| match arrival {
+                wait_for_arrival(world, next_hop, cell, until).and_then(|arrival| match arrival {
                     Arrival::Message(message) => {
                         check_delivered(cell, content, &message, [&world.key, &other], &smime)
                     }
@@ -112,9 +112,9 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
 }
 
 /// Sends one message to all servers, to check that converting it for one does not affect another.
-fn send(world: &World, form: Form, is_signed: bool, content: &str) -> Result<()> {
-    let domain = author(is_signed);
-    let mut client = Dialogue::open(world.edge())?;
+fn send(world: &TestEnv, form: MessageKind, is_signed: bool, content: &str) -> Result<()> {
+    let domain = author_domain(is_signed);
+    let mut client = SmtpSession::open(world.edge())?;
     client.expect("EHLO client.test", 250)?;
     client.expect(&format!("MAIL FROM:<sender@{domain}>"), 250)?;
     for next_hop in &world.next_hops {
@@ -122,29 +122,33 @@ fn send(world: &World, form: Form, is_signed: bool, content: &str) -> Result<()>
         client.expect(&format!("RCPT TO:<{recipient}>"), 250)?;
     }
     match form {
-        Form::LineFeeds => client.raw_content(content.as_bytes()),
-        _ => client.content(content.as_bytes()),
+        MessageKind::LineFeeds => client.send_raw_content(content.as_bytes()),
+        _ => client.send_content(content.as_bytes()),
     }
 }
 
-/// The author's domain.
-fn author(is_signed: bool) -> &'static str {
-    if is_signed { SIGNED } else { "origin.test" }
+/// Returns the author's domain, which determines whether the relay signs the message.
+fn author_domain(is_signed: bool) -> &'static str {
+    if is_signed {
+        SIGNED_DOMAIN
+    } else {
+        "origin.test"
+    }
 }
 
-fn user(form: Form, is_signed: bool) -> String {
+fn user(form: MessageKind, is_signed: bool) -> String {
     let signed = if is_signed { "-signed" } else { "" };
     format!("{form:?}{signed}").to_ascii_lowercase()
 }
 
-fn recipient(form: Form, is_signed: bool, server: Server) -> String {
+fn recipient(form: MessageKind, is_signed: bool, server: Server) -> String {
     format!("{}@{}", user(form, is_signed), server.domain())
 }
 
-/// The mailboxes that the servers need.
+/// Returns the mailbox names that each server needs: one per message kind, signed and unsigned.
 pub fn users() -> Vec<String> {
     let both = |form| [user(form, false), user(form, true)];
-    Form::ALL.into_iter().flat_map(both).collect()
+    MessageKind::ALL.into_iter().flat_map(both).collect()
 }
 
 enum Arrival {
@@ -153,14 +157,19 @@ enum Arrival {
     Report(String),
 }
 
-fn await_one(world: &World, next_hop: &NextHop, cell: Cell, until: Instant) -> Result<Arrival> {
+fn wait_for_arrival(
+    world: &TestEnv,
+    next_hop: &NextHop,
+    cell: Cell,
+    until: Instant,
+) -> Result<Arrival> {
     let user = user(cell.form, cell.is_signed);
     let recipient = recipient(cell.form, cell.is_signed, cell.server);
     loop {
         let message = next_hop.message(&user)?;
         let mut status = None;
-        for report in world.reports()? {
-            status = status.or(Report::parse(&report)?.failure_status(&recipient)?);
+        for report in world.received_dsns()? {
+            status = status.or(Dsn::parse(&report)?.failure_status(&recipient)?);
         }
         match (message, status) {
             (Some(_), Some(status)) => bail!("it arrived, and a report says {status}"),
@@ -181,15 +190,15 @@ fn check_delivered(
     keys: [&Key; 2],
     smime: &Smime<'_>,
 ) -> Result<String> {
-    let ours = cell.is_signed.then_some(SIGNED);
-    let is_other = matches!(cell.form, Form::Dkim | Form::DkimEightBit);
+    let ours = cell.is_signed.then_some(SIGNED_DOMAIN);
+    let is_other = matches!(cell.form, MessageKind::Dkim | MessageKind::DkimEightBit);
     let wanted: Vec<_> = ours
         .into_iter()
         .chain(is_other.then_some("other.test"))
         .collect();
-    let signers = signers(arrival, keys)?;
+    let signers = verified_dkim_domains(arrival, keys)?;
     ensure!(signers == wanted, "signed by {signers:?}");
-    if cell.form == Form::Smime {
+    if cell.form == MessageKind::Smime {
         smime.verify(arrival)?;
     }
     let is_same = arrival.ends_with(sent.as_bytes());
@@ -209,7 +218,10 @@ fn check_delivered(
         lines.all(|line| line.len() <= LINE_BYTES_MAX),
         "long lines are left"
     );
-    let (written, shown) = (read(sent.as_bytes())?, read(arrival)?);
+    let (written, shown) = (
+        rendered_content(sent.as_bytes())?,
+        rendered_content(arrival)?,
+    );
     ensure!(
         shown == written,
         "it reads {shown:?} instead of {written:?}"
@@ -218,15 +230,15 @@ fn check_delivered(
 }
 
 /// Returns the content that a mail reader would show.
-fn read(message: &[u8]) -> Result<Vec<String>> {
+fn rendered_content(message: &[u8]) -> Result<Vec<String>> {
     let mut found = Vec::new();
     let message = MessageParser::default().parse(message);
-    add(&message.context("it cannot be parsed")?, &mut found);
+    append_rendered_content(&message.context("it cannot be parsed")?, &mut found);
     Ok(found)
 }
 
 /// Appends a message's author, subject, texts, and attachment names and contents.
-fn add(message: &Message<'_>, found: &mut Vec<String>) {
+fn append_rendered_content(message: &Message<'_>, found: &mut Vec<String>) {
     let author = message.from().and_then(|from| from.first());
     let author = author.and_then(|author| author.name());
     found.push(author.unwrap_or_default().to_owned());
@@ -234,7 +246,7 @@ fn add(message: &Message<'_>, found: &mut Vec<String>) {
     for part in &message.parts {
         found.push(part.attachment_name().unwrap_or_default().to_owned());
         match &part.body {
-            PartType::Message(inner) => add(inner, found),
+            PartType::Message(inner) => append_rendered_content(inner, found),
             PartType::Binary(bytes) | PartType::InlineBinary(bytes) => {
                 found.push(String::from_utf8_lossy(bytes).into_owned());
             }
@@ -247,7 +259,7 @@ fn add(message: &Message<'_>, found: &mut Vec<String>) {
 }
 
 /// Returns the page with these outcomes in its tables. Other servers' columns are kept.
-fn fill(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
+fn fill_tables(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
     let (mut filled, mut columns, mut missing) = (String::new(), None, found.len());
     for line in page.lines() {
         let row = line
@@ -257,7 +269,9 @@ fn fill(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
             .map(|row| row.split(" | ").collect())
             .unwrap_or_default();
         let title = cells.first().copied().unwrap_or_default();
-        let form = Form::ALL.into_iter().find(|form| form.title() == title);
+        let form = MessageKind::ALL
+            .into_iter()
+            .find(|form| form.title() == title);
         match (title, &columns, form) {
             ("mail that nobody signs" | "mail that Postroad signs", ..) => {
                 columns = Some((title.ends_with("Postroad signs"), cells));

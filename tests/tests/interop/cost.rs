@@ -8,21 +8,21 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::cpu;
+use harness::child::process_tree_cpu_time;
 use harness::process::size;
 
 use super::ARRIVAL_TIMEOUT;
 use super::rspamd::Rspamd;
-use super::site::{DIRECT, Envelope, Relay, Site, shop_message};
-use super::world::{domain, until};
+use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Envelope, Relay, shop_message};
+use super::world::{domain, poll_until};
 
 /// Concurrent clients, so that messages share log syncs as on a busy relay.
 const CLIENTS: usize = 10;
 /// Wait for the allocator to release memory freed during startup, which would hide any growth.
-const SETTLE: Duration = Duration::from_secs(2);
+const ALLOCATOR_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Returns a 10 KiB message, including the header.
-fn ordinary(fields: &str) -> String {
+fn ordinary_message(fields: &str) -> String {
     let line = "The quick brown fox jumps over the lazy dog, and then it rests a while.\r\n";
     shop_message(fields, &line.repeat(138))
 }
@@ -36,7 +36,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
 struct BenchmarkCase<'m> {
     name: &'static str,
     /// Index of the baseline row, which differs in one setting.
-    beside: usize,
+    baseline_index: usize,
     relay: Relay,
     envelope: Envelope,
     message: &'m str,
@@ -47,8 +47,8 @@ struct BenchmarkCase<'m> {
 
 impl BenchmarkCase<'_> {
     /// Sends one round and returns the CPU microseconds per message, from connection to delivery.
-    fn measure_round(&self, site: &Site, ids: Range<u64>) -> Result<f64> {
-        let spent = || cpu(&[self.relay.process.pid()]).as_secs_f64();
+    fn measure_round(&self, site: &DnsTestEnv, ids: Range<u64>) -> Result<f64> {
+        let spent = || process_tree_cpu_time(&[self.relay.process.pid()]).as_secs_f64();
         let before = spent();
         thread::scope(|scope| {
             let client = |first| {
@@ -61,7 +61,7 @@ impl BenchmarkCase<'_> {
                 .into_iter()
                 .try_for_each(|client| client.join().expect("no client panics"))
         })?;
-        let arrived = until(ARRIVAL_TIMEOUT, || site.sink.count() as u64 == ids.end);
+        let arrived = poll_until(ARRIVAL_TIMEOUT, || site.sink.count() as u64 == ids.end);
         ensure!(arrived, "not all mail arrived");
         Ok((spent() - before) * 1e6 / (ids.end - ids.start) as f64)
     }
@@ -70,19 +70,20 @@ impl BenchmarkCase<'_> {
 #[test]
 #[ignore = "a measurement; needs knot, dkimpy and rspamd"]
 fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
-    // CPU time comes in ticks of 10 ms, and a full turn takes dozens of them.
+    // CPU time is measured in ticks of 10 ms, so a full-size round sends enough messages to take
+    // dozens of ticks.
     let (turns, messages) = size((1, 20), (5, 800));
-    let site = Site::start(&[])?;
+    let site = DnsTestEnv::start(&[])?;
     let rspamd = Rspamd::start()?;
-    let plain = ordinary("");
+    let plain = ordinary_message("");
     let signed = site.sign(&plain, "shop.test", "relaxed", &["rsa"])?;
     let inbound =
         |name, baseline, verification, pool: &str, message, results| -> Result<BenchmarkCase<'_>> {
             Ok(BenchmarkCase {
                 name,
-                beside: baseline,
-                relay: site.relay(verification, pool, "")?,
-                envelope: DIRECT,
+                baseline_index: baseline,
+                relay: site.start_relay(verification, pool, "")?,
+                envelope: DIRECT_ENVELOPE,
                 message,
                 results,
             })
@@ -96,12 +97,12 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
             + &format!("spec: {{mtaSts: {mta_sts}}}\n");
         let envelope = Envelope {
             to: "bob@away.test",
-            ..DIRECT
+            ..DIRECT_ENVELOPE
         };
         Ok(BenchmarkCase {
             name,
-            beside: baseline,
-            relay: site.relay("Off", "", &more)?,
+            baseline_index: baseline,
+            relay: site.start_relay("Off", "", &more)?,
             envelope,
             message: &plain,
             results: &[],
@@ -144,7 +145,7 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
         BenchmarkCase {
             envelope: Envelope {
                 chunked: true,
-                ..DIRECT
+                ..DIRECT_ENVELOPE
             },
             ..inbound("Off, BDAT", 0, "Off", "", &plain, &[])?
         },
@@ -162,9 +163,9 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     for (row, step) in (0..).zip(&steps) {
         turn(step, warm)?;
         let field = site.wait_for_auth_results(row * warm)?;
-        let says = step.results.iter().all(|result| field.contains(result));
+        let has_results = step.results.iter().all(|result| field.contains(result));
         ensure!(
-            says && field.is_empty() == step.results.is_empty(),
+            has_results && field.is_empty() == step.results.is_empty(),
             "{}: {field}",
             step.name
         );
@@ -184,17 +185,17 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     );
     for (step, own) in steps.iter().zip(&figures) {
         let figure = median(own.clone());
-        let more = figure - median(figures[step.beside].clone());
+        let more = figure - median(figures[step.baseline_index].clone());
         println!(
             "| {} | {figure:.0} | {more:+.0} | {} | {own:.0?} |",
-            step.name, steps[step.beside].name
+            step.name, steps[step.baseline_index].name
         );
     }
     Ok(())
 }
 
 /// Returns a message of nested multiparts with one line of text in the innermost.
-fn nested(depth: usize) -> String {
+fn nested_message(depth: usize) -> String {
     let kind = |n| format!("Content-Type: multipart/mixed; boundary=\"{n}b\"\r\n");
     let open: String = (1..depth)
         .map(|n| format!("--{}b\r\n{}\r\n", n - 1, kind(n)))
@@ -207,7 +208,7 @@ fn nested(depth: usize) -> String {
 }
 
 /// Returns a relay's peak resident memory in KiB.
-fn peak(relay: &Relay) -> Result<f64> {
+fn peak_rss_kib(relay: &Relay) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", relay.process.pid()))?;
     let mut words = status
         .split_whitespace()
@@ -219,7 +220,7 @@ fn peak(relay: &Relay) -> Result<f64> {
 #[ignore = "a measurement; needs knot, dkimpy and rspamd"]
 fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
     let turns = size(1, 3);
-    let site = Site::start(&[])?;
+    let site = DnsTestEnv::start(&[])?;
     let rspamd = Rspamd::start()?;
     let sign =
         |message: &str, selectors: &[&str]| site.sign(message, "shop.test", "relaxed", selectors);
@@ -227,10 +228,13 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
     let selectors: Vec<&str> = selectors.iter().map(String::as_str).collect();
     let fields: String = (0..10_000).map(|n| format!("X-Field-{n}: a\r\n")).collect();
     let messages = [
-        ("ordinary", sign(&ordinary(""), &["rsa"])?),
-        ("100 signatures", sign(&ordinary(""), &selectors)?),
-        ("10,000 header fields", sign(&ordinary(&fields), &["rsa"])?),
-        ("500 nested parts", sign(&nested(500), &["rsa"])?),
+        ("ordinary", sign(&ordinary_message(""), &["rsa"])?),
+        ("100 signatures", sign(&ordinary_message(""), &selectors)?),
+        (
+            "10,000 header fields",
+            sign(&ordinary_message(&fields), &["rsa"])?,
+        ),
+        ("500 nested parts", sign(&nested_message(500), &["rsa"])?),
     ];
     println!(
         "medians of {turns} turn(s), each with a new `up`; all messages are signed, verified and delivered"
@@ -246,10 +250,10 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
         for (name, message) in &messages {
             let (mut times, mut peaks, mut growths) = (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..turns {
-                let relay = site.relay("Report", &pool, "")?;
+                let relay = site.start_relay("Report", &pool, "")?;
                 let mut pass = |message: &str| -> Result<f64> {
                     id += 1;
-                    let took = relay.send(DIRECT, id, message)?;
+                    let took = relay.send(DIRECT_ENVELOPE, id, message)?;
                     let field = site
                         .wait_for_auth_results(id)
                         .with_context(|| relay.log())?;
@@ -258,15 +262,16 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
                 };
                 // Warm up, so that one-time costs are not counted.
                 pass(&messages[0].1)?;
-                thread::sleep(SETTLE);
+                thread::sleep(ALLOCATOR_SETTLE_TIME);
                 pass(&messages[0].1)?;
                 // Reset the peak to the current resident size.
                 fs::write(format!("/proc/{}/clear_refs", relay.process.pid()), "5")?;
-                let before = peak(&relay)?;
+                let before = peak_rss_kib(&relay)?;
                 times.push(pass(message)?);
-                let after = peak(&relay)?;
+                let after = peak_rss_kib(&relay)?;
                 peaks.push(after);
-                // Linux counts pages roughly, so a peak can seem to fall.
+                // Clamp at zero, because Linux counts resident pages approximately and the peak can
+                // appear to fall.
                 growths.push((after - before).max(0.0));
             }
             let (kib, time, growth) =

@@ -9,18 +9,18 @@ use anyhow::{Result, ensure};
 /// Read timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection, after its greeting.
-pub struct Dialogue {
+/// A minimal SMTP client connection that has received the server's greeting.
+pub struct SmtpSession {
     stream: BufReader<TcpStream>,
 }
 
-impl Dialogue {
+impl SmtpSession {
     /// Connects and waits for the greeting.
-    pub fn open(address: &str) -> Result<Dialogue> {
+    pub fn open(address: &str) -> Result<SmtpSession> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        let mut dialogue = Dialogue {
+        let mut dialogue = SmtpSession {
             stream: BufReader::new(stream),
         };
         let greeting = dialogue.reply()?;
@@ -47,7 +47,7 @@ impl Dialogue {
     }
 
     /// Sends DATA and the content, whose lines end with LF.
-    pub fn content(&mut self, content: &[u8]) -> Result<()> {
+    pub fn send_content(&mut self, content: &[u8]) -> Result<()> {
         let mut wire = Vec::with_capacity(content.len() * 2);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             if line.starts_with(b".") {
@@ -61,7 +61,7 @@ impl Dialogue {
     }
 
     /// Sends DATA and the content verbatim, except for its last line ending.
-    pub fn raw_content(&mut self, content: &[u8]) -> Result<()> {
+    pub fn send_raw_content(&mut self, content: &[u8]) -> Result<()> {
         self.data(content.strip_suffix(b"\n").unwrap_or(content))?;
         self.expect("\r\n.", 250)
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use harness::child::{Process, run};
 use harness::program;
 
-use super::next_hops::NOBODY;
+use super::next_hops::NOBODY_UID;
 
 /// Exim, and a library that it needs and that is rarely installed.
 const PACKAGES: [&str; 2] = ["exim4-daemon-light", "libidn12"];
@@ -24,7 +24,7 @@ pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Re
     let programs = unpack(dir)?;
     for name in ["spool", "log", "mail"] {
         fs::create_dir_all(dir.join(name))?;
-        chown(dir.join(name), Some(NOBODY), Some(NOBODY))?;
+        chown(dir.join(name), Some(NOBODY_UID), Some(NOBODY_UID))?;
     }
     let list: String = users
         .iter()

@@ -9,7 +9,7 @@ const LARGE_BYTES: usize = 40 << 20;
 
 /// The distinguishing feature of a test message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Form {
+pub enum MessageKind {
     Plain,
     Header,
     Body,
@@ -31,45 +31,45 @@ pub struct ThirdPartySigners<'d> {
     pub smime: &'d Smime<'d>,
 }
 
-impl Form {
-    pub const ALL: [Form; 13] = [
-        Form::Plain,
-        Form::Header,
-        Form::Body,
-        Form::Lines,
-        Form::NoHeader,
-        Form::LineFeeds,
-        Form::Attachment,
-        Form::Forwarded,
-        Form::Dkim,
-        Form::DkimEightBit,
-        Form::Smime,
-        Form::OpenPgp,
-        Form::Large,
+impl MessageKind {
+    pub const ALL: [MessageKind; 13] = [
+        MessageKind::Plain,
+        MessageKind::Header,
+        MessageKind::Body,
+        MessageKind::Lines,
+        MessageKind::NoHeader,
+        MessageKind::LineFeeds,
+        MessageKind::Attachment,
+        MessageKind::Forwarded,
+        MessageKind::Dkim,
+        MessageKind::DkimEightBit,
+        MessageKind::Smime,
+        MessageKind::OpenPgp,
+        MessageKind::Large,
     ];
 
     /// Returns the row title used in the docs.
     pub fn title(self) -> &'static str {
         match self {
-            Form::Plain => "plain text",
-            Form::Header => "umlauts in subject and names",
-            Form::Body => "umlauts in the text",
-            Form::Lines => "lines of 5,000 octets, in text and header",
-            Form::NoHeader => "a text without a header",
-            Form::LineFeeds => "lines that end with a line feed",
-            Form::Attachment => "attachments, umlauts in their names",
-            Form::Forwarded => "a forwarded message with umlauts",
-            Form::Dkim => "signed by somebody else (DKIM)",
-            Form::DkimEightBit => "the same, with umlauts and long lines",
-            Form::Smime => "S/MIME",
-            Form::OpenPgp => "OpenPGP, with umlauts",
-            Form::Large => "an attachment of 40 MB",
+            MessageKind::Plain => "plain text",
+            MessageKind::Header => "umlauts in subject and names",
+            MessageKind::Body => "umlauts in the text",
+            MessageKind::Lines => "lines of 5,000 octets, in text and header",
+            MessageKind::NoHeader => "a text without a header",
+            MessageKind::LineFeeds => "lines that end with a line feed",
+            MessageKind::Attachment => "attachments, umlauts in their names",
+            MessageKind::Forwarded => "a forwarded message with umlauts",
+            MessageKind::Dkim => "signed by somebody else (DKIM)",
+            MessageKind::DkimEightBit => "the same, with umlauts and long lines",
+            MessageKind::Smime => "S/MIME",
+            MessageKind::OpenPgp => "OpenPGP, with umlauts",
+            MessageKind::Large => "an attachment of 40 MB",
         }
     }
 
     /// Returns whether a third party signed the message, so that no byte may change.
     pub fn is_third_party_signed(self) -> bool {
-        use Form::{Dkim, DkimEightBit, OpenPgp, Smime};
+        use MessageKind::{Dkim, DkimEightBit, OpenPgp, Smime};
         matches!(self, Dkim | DkimEightBit | Smime | OpenPgp)
     }
 
@@ -86,26 +86,26 @@ impl Form {
         let html = "MIME-Version: 1.0\nContent-Type: text/html; charset=utf-8\n";
         let eight_bit = "Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\nSch\u{f6}ne Gr\u{fc}\u{df}e\n";
         Ok(match self {
-            Form::Plain => {
+            MessageKind::Plain => {
                 ascii("plain") + "\n.\n..\n.dot\nspaces at the end  \n\ttab\n\nFrom here\nend\n"
             }
-            Form::Header => {
+            MessageKind::Header => {
                 head(
                     "\"M\u{fc}ller, J\u{fc}rgen\"",
                     "Gr\u{fc}\u{df}e aus K\u{f6}ln",
                 ) + "\nplain\n"
             }
-            Form::Body => {
+            MessageKind::Body => {
                 let text = format!("MIME-Version: 1.0\n{eight_bit}");
                 ascii("text") + &text
             }
-            Form::Lines => {
+            MessageKind::Lines => {
                 let references = "<0123456789@origin.test> ".repeat(200);
                 ascii("lines") + &format!("References: {references}\n{html}\n{long}\n{long}\n")
             }
-            Form::NoHeader => "The disk is full.\n\nNothing was deleted.\n".to_owned(),
-            Form::LineFeeds => ascii("line feeds") + "\none\n\ntwo\n",
-            Form::Attachment => {
+            MessageKind::NoHeader => "The disk is full.\n\nNothing was deleted.\n".to_owned(),
+            MessageKind::LineFeeds => ascii("line feeds") + "\none\n\ntwo\n",
+            MessageKind::Attachment => {
                 let mixed = format!(
                     "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=b\n\n--b\n{eight_bit}\n--b\n\
                      Content-Type: text/csv; charset=utf-8\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 2026.csv\"\n\n\
@@ -115,21 +115,21 @@ impl Form {
                 );
                 ascii("attachments") + &mixed
             }
-            Form::Forwarded => {
+            MessageKind::Forwarded => {
                 let inner = format!("Subject: \u{dc}ber uns\nMIME-Version: 1.0\n{eight_bit}");
                 let outer = "MIME-Version: 1.0\nContent-Type: message/rfc822\nContent-Transfer-Encoding: 8bit\n\n";
                 ascii("forwarded") + outer + &inner
             }
-            Form::Dkim => others.dkim.sign(&(ascii("signed") + "\nplain\n"))?,
-            Form::DkimEightBit => {
+            MessageKind::Dkim => others.dkim.sign(&(ascii("signed") + "\nplain\n"))?,
+            MessageKind::DkimEightBit => {
                 let text = format!("{html}\nGr\u{fc}\u{df}e\n{long}\n");
                 others.dkim.sign(&(ascii("signed") + &text))?
             }
-            Form::Smime => {
+            MessageKind::Smime => {
                 let part = "Content-Type: text/plain\n\nspaces at the end  \n\nend\n";
                 ascii("S/MIME") + &others.smime.sign(part)?
             }
-            Form::OpenPgp => {
+            MessageKind::OpenPgp => {
                 let signed = format!(
                     "MIME-Version: 1.0\nContent-Type: multipart/signed; micalg=pgp-sha256;\n protocol=\"application/pgp-signature\"; boundary=s\n\n\
                      --s\n{eight_bit}\n--s\nContent-Type: application/pgp-signature\n\n\
@@ -137,7 +137,7 @@ impl Form {
                 );
                 ascii("OpenPGP") + &signed
             }
-            Form::Large => {
+            MessageKind::Large => {
                 let line = "QUJD".repeat(19) + "\n";
                 let parts = "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=b\n\n--b\n\nplain\n--b\n\
                      Content-Type: application/zip\nContent-Transfer-Encoding: base64\n\

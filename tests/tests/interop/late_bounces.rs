@@ -10,9 +10,9 @@ use harness::postfix::{self, Postfix};
 use harness::process::node::program;
 use harness::queue::free_address;
 
-use super::next_hops::mailboxes;
-use super::world::{domain, until, up};
-use super::{ARRIVAL_TIMEOUT, Dialogue};
+use super::next_hops::mailbox_config;
+use super::world::{domain, poll_until, start_up};
+use super::{ARRIVAL_TIMEOUT, SmtpSession};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
@@ -20,20 +20,20 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return Ok(());
     }
-    postfix::installed()?;
+    postfix::check_installed()?;
     let dir = tempfile::tempdir_in("/var/tmp")?;
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
     let at = |name: &str| dir.path().join(name);
     let (edge, back) = (free_address()?, free_address()?);
     let users = "/^alice@example\\.com$/ alice/\n/^sender@origin\\.test$/ sender/\n";
-    let mut setup = mailboxes(&at("back"), &back, "example.com, origin.test", users)?
+    let mut setup = mailbox_config(&at("back"), &back, "example.com, origin.test", users)?
         .set("smtpd_reject_unlisted_recipient", "no")
         .set("relayhost", &format!("[{}", edge.replace(':', "]:")));
     setup.log = true;
     let postfix = Postfix::start(&at("back"), &setup, |name| Command::new(name))?;
     let outbound = "networks: [127.0.0.0/8], returnPath: {domain: bounces.origin.test}";
     let resources = domain("example.com", &back, "") + &domain("origin.test", &back, outbound);
-    let _up = up(&at("up"), &edge, &resources)?;
+    let _up = start_up(&at("up"), &edge, &resources)?;
 
     let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.log();
     let program = program()?;
@@ -56,26 +56,29 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
             .any(|file| fs::read_to_string(file.path()).is_ok_and(|mail| mail.contains(text)))
     };
     ensure!(
-        until(ARRIVAL_TIMEOUT, || Dialogue::open(&back).is_ok()),
+        poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(&back).is_ok()),
         "{}",
         logs()
     );
-    // A new cluster first raises its stored format.
+    // Keep sending until return paths are signed. A new cluster signs them only after it has
+    // upgraded its storage format.
     let signs = || send("alice@example.com").is_ok() && has("alice", "Return-Path: <pr1-");
-    ensure!(until(ARRIVAL_TIMEOUT, signs), "{}", logs());
+    ensure!(poll_until(ARRIVAL_TIMEOUT, signs), "{}", logs());
 
     send("gone@example.com")?;
     ensure!(
-        until(ARRIVAL_TIMEOUT, || has("sender", "X-Postfix; unknown user")),
+        poll_until(ARRIVAL_TIMEOUT, || has("sender", "X-Postfix; unknown user")),
         "{}",
         logs()
     );
     let trace = || postroad("trace --to gone@example.com -o json");
     let is_recorded = || {
-        trace().is_ok_and(|said| said.contains("late_bounce") && said.contains("unknown_recipient"))
+        trace().is_ok_and(|output| {
+            output.contains("late_bounce") && output.contains("unknown_recipient")
+        })
     };
     ensure!(
-        until(ARRIVAL_TIMEOUT, is_recorded),
+        poll_until(ARRIVAL_TIMEOUT, is_recorded),
         "{:?}\n{}",
         trace(),
         logs()

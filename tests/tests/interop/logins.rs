@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use super::clients::{Client, RECIPIENT, Security};
 use super::relay::{Account, Relay, with_relay};
 
-/// The target of example.com does not listen, so accepted mail stays queued.
+/// Resources for the login tests. The target of example.com does not listen, so accepted mail stays
+/// queued.
 const RESOURCES: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -44,7 +45,8 @@ impl Relay {
         Ok(())
     }
 
-    /// Checks that the client shows `reply` and that the password is not logged.
+    /// Checks that the client's message is rejected, that its output shows the codes in `reply`,
+    /// and that the relay does not log the password.
     fn must_refuse(&self, client: Client, account: &Account, reply: &str) -> Result<()> {
         let mechanism = client.mechanisms()[0];
         let (accepted, output) = client.send(self, Security::StartTls, mechanism, account)?;
@@ -64,9 +66,9 @@ impl Relay {
 }
 
 #[test]
-fn every_client_logs_in_by_each_mechanism_that_it_knows() {
+fn every_client_logs_in_with_each_supported_mechanism() {
     with_relay(RESOURCES, |relay| {
-        let account = relay.add("web", DOMAIN)?;
+        let account = relay.add_account("web", DOMAIN)?;
         relay.start()?;
         let mut sent = 0;
         for client in Client::ALL {
@@ -94,12 +96,15 @@ fn every_client_logs_in_by_each_mechanism_that_it_knows() {
 }
 
 #[test]
-fn a_login_that_is_refused_says_why_at_the_client() {
+fn every_client_shows_the_reason_for_a_rejected_login() {
     with_relay(RESOURCES, |relay| {
-        let (web, former) = (&relay.add("web", DOMAIN)?, &relay.add("former", DOMAIN)?);
-        relay.account(&["suspend", "former"])?;
+        let (web, former) = (
+            &relay.add_account("web", DOMAIN)?,
+            &relay.add_account("former", DOMAIN)?,
+        );
+        relay.run_account_command(&["suspend", "former"])?;
         // Use one account per client, because repeated failures for a name are delayed.
-        let own = (0..Client::ALL.len()).map(|n| relay.add(&format!("app-{n}"), DOMAIN));
+        let own = (0..Client::ALL.len()).map(|n| relay.add_account(&format!("app-{n}"), DOMAIN));
         let own = own.collect::<Result<Vec<_>>>()?;
         relay.start()?;
         let foreign = Account {
@@ -131,15 +136,16 @@ fn a_login_that_is_refused_says_why_at_the_client() {
 #[test]
 fn a_password_is_changed_without_a_refused_message() {
     with_relay(RESOURCES, |relay| {
-        let old = relay.add("web", DOMAIN)?;
+        let old = relay.add_account("web", DOMAIN)?;
         relay.start()?;
         let mut new = old.clone();
         relay.apply_change(|| {
-            let response = relay.account(&["password", "web", "-o", "json"])?;
+            let response = relay.run_account_command(&["password", "web", "-o", "json"])?;
             new.password = response["password"].as_str().context("a new one")?.into();
             Ok(())
         })?;
-        // One mechanism sends the password, and the other only proves knowledge of it.
+        // Test both kinds of mechanism: PLAIN sends the password, and SCRAM only proves knowledge
+        // of it.
         let ways = [(Client::Smtplib, "PLAIN"), (Client::Msmtp, "SCRAM-SHA-256")];
         for account in [&old, &new] {
             for (client, mechanism) in ways {
@@ -147,7 +153,7 @@ fn a_password_is_changed_without_a_refused_message() {
             }
         }
         relay.apply_change(|| {
-            let done = relay.account(&["password", "web", "--drop-previous"]);
+            let done = relay.run_account_command(&["password", "web", "--drop-previous"]);
             done.map(drop)
         })?;
         relay.must_accept(Client::Smtplib, Security::StartTls, "PLAIN", &new)?;

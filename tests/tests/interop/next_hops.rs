@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, exists};
-use harness::postfix::{Postfix, Setup};
+use harness::child::{Process, program_exists};
+use harness::postfix::{Postfix, PostfixConfig};
 use harness::program::start;
 
 use super::exim;
 
 /// The user that owns the mailboxes.
-pub const NOBODY: u32 = 65534;
+pub const NOBODY_UID: u32 = 65534;
 /// Fields that aiosmtpd adds to a message in a mailbox.
-const ADDED: [&[u8]; 3] = [b"X-Peer:", b"X-MailFrom:", b"X-RcptTo:"];
+const AIOSMTPD_FIELDS: [&[u8]; 3] = [b"X-Peer:", b"X-MailFrom:", b"X-RcptTo:"];
 
 /// A mail server and its SMTP extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +86,7 @@ impl NextHop {
             Server::Postfix | Server::PostfixAscii | Server::PostfixSevenBit => {
                 let line = |user: &String| format!("/^{user}@/ {user}/\n");
                 let users: String = users.iter().map(line).collect();
-                let mut setup = mailboxes(dir, &address, &server.domain(), &users)?
+                let mut setup = mailbox_config(dir, &address, &server.domain(), &users)?
                     .set("message_size_limit", "100000000")
                     .set("virtual_mailbox_limit", "0");
                 for (name, value) in postfix_restrictions(server) {
@@ -97,7 +97,7 @@ impl NextHop {
             }
             Server::Aiosmtpd | Server::AiosmtpdUtf8 => {
                 ensure!(
-                    exists("aiosmtpd"),
+                    program_exists("aiosmtpd"),
                     "aiosmtpd is missing; install it, on Debian with: apt-get install python3-aiosmtpd"
                 );
                 let mut command = Command::new("aiosmtpd");
@@ -140,7 +140,8 @@ impl NextHop {
             if !is_shared {
                 found.push(message);
             } else if lines(&message).any(|line| line.starts_with(to.as_bytes())) {
-                let added = |line: &&[u8]| ADDED.iter().any(|name| line.starts_with(name));
+                let added =
+                    |line: &&[u8]| AIOSMTPD_FIELDS.iter().any(|name| line.starts_with(name));
                 let kept = lines(&message).filter(|line| !added(line));
                 found.push(kept.collect::<Vec<_>>().concat());
             }
@@ -162,16 +163,22 @@ fn lines(message: &[u8]) -> impl Iterator<Item = &[u8]> {
     message.split_inclusive(|byte| *byte == b'\n')
 }
 
-/// Postfix with mailboxes; `users` are lines of a regexp table.
-pub fn mailboxes(dir: &Path, listen: &str, domains: &str, users: &str) -> Result<Setup> {
+/// Returns a Postfix config that delivers `domains` to local mailboxes. `users` holds the lines of
+/// a regexp table that maps addresses to mailboxes.
+pub fn mailbox_config(
+    dir: &Path,
+    listen: &str,
+    domains: &str,
+    users: &str,
+) -> Result<PostfixConfig> {
     let mail = dir.join("mail");
     fs::create_dir_all(&mail)?;
-    chown(&mail, Some(NOBODY), Some(NOBODY))
+    chown(&mail, Some(NOBODY_UID), Some(NOBODY_UID))
         .context("the tests with Postfix need root; POSTROAD_SKIP_INTEROP=1 leaves them out")?;
     let table = dir.join("users");
     fs::write(&table, users)?;
-    let nobody = format!("static:{NOBODY}");
-    Ok(Setup::new(listen)
+    let nobody = format!("static:{NOBODY_UID}");
+    Ok(PostfixConfig::new(listen)
         .set("virtual_mailbox_domains", domains)
         .set("virtual_mailbox_base", &mail.display().to_string())
         .set(

@@ -20,13 +20,13 @@ use super::next_hops::Server;
 use internet::Internet;
 use receivers::Receivers;
 use senders::{Sender, Senders};
-use situations::{Situation, Tlsa, Verdict};
+use situations::{TlsScenario, Tlsa, Verdict};
 
-/// A situation at one receiver.
+/// One test case: a TLS policy and certificate setup, at one receiving server.
 struct Case {
-    situation: Situation,
+    situation: TlsScenario,
     server: Server,
-    /// Unique among the cases.
+    /// The case's unique name, built from the server's name and the setup's label.
     name: String,
     domain: String,
     /// The domain's only MX host, and its address.
@@ -35,7 +35,7 @@ struct Case {
 }
 
 impl Case {
-    fn all(situations: &[Situation]) -> Vec<Case> {
+    fn all(situations: &[TlsScenario]) -> Vec<Case> {
         let mut all = Vec::new();
         for (number, situation) in (1..).zip(situations) {
             for (network, server) in [(1, Server::Postfix), (2, Server::Exim)] {
@@ -54,7 +54,8 @@ impl Case {
         all
     }
 
-    /// Each sender has a mailbox of its own in each case.
+    /// Returns the mailbox name for mail from `sender`. Each sender has its own mailbox in each
+    /// case.
     fn user(&self, sender: Sender) -> String {
         format!("{sender:?}-{}", self.name).to_lowercase()
     }
@@ -62,7 +63,7 @@ impl Case {
 
 /// Returns the expected result of `posttls-finger`. It sends no mail, so it cannot show whether
 /// mail would go unverified.
-fn finger_expected(situation: &Situation) -> &'static str {
+fn finger_expected(situation: &TlsScenario) -> &'static str {
     match situation.verdict {
         Verdict::Verified => "verified",
         _ if situation.tlsa == Tlsa::Bogus => "lookup error",
@@ -71,7 +72,7 @@ fn finger_expected(situation: &Situation) -> &'static str {
     }
 }
 
-fn compare(situations: &[Situation], with_finger: bool) -> Result<()> {
+fn compare(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
     let cases = Case::all(situations);
     let internet = Internet::start(&cases)?;
     let receivers = Receivers::start(&internet, &cases)?;
@@ -125,12 +126,12 @@ fn compare(situations: &[Situation], with_finger: bool) -> Result<()> {
 
 #[test]
 #[ignore = "needs the packages knot, unbound and postfix-mta-sts-resolver, and fetches Exim from Debian's packages"]
-fn dane_gives_the_verdicts_of_postfix_and_posttls_finger() -> Result<()> {
+fn dane_outcomes_match_postfix_and_posttls_finger() -> Result<()> {
     compare(&situations::dane(), true)
 }
 
 #[test]
 #[ignore = "needs the packages knot, unbound and postfix-mta-sts-resolver, and fetches Exim from Debian's packages"]
-fn mta_sts_gives_the_verdicts_of_postfix_with_its_resolver() -> Result<()> {
+fn mta_sts_outcomes_match_postfix_with_its_resolver() -> Result<()> {
     compare(&situations::mta_sts(), false)
 }

@@ -13,10 +13,10 @@ use harness::process::node::program;
 use harness::program::start;
 use serde_json::Value;
 
-use super::world::until;
-use super::{ARRIVAL_TIMEOUT, Dialogue};
+use super::world::poll_until;
+use super::{ARRIVAL_TIMEOUT, SmtpSession};
 
-pub const NAME: &str = "relay.example";
+pub const RELAY_HOSTNAME: &str = "relay.example";
 /// The relay's address, which its clients share. It is in the network that may log in without TLS.
 pub const ADDRESS: &str = "192.168.7.1";
 /// The ports for STARTTLS, implicit TLS, and devices without TLS.
@@ -51,7 +51,7 @@ impl Relay {
         // Clients look up the name of their own machine, too.
         let system = rustix::system::uname();
         let own = system.nodename().to_string_lossy();
-        let names = format!("127.0.0.1 localhost {own}\n{ADDRESS} {NAME}\n");
+        let names = format!("127.0.0.1 localhost {own}\n{ADDRESS} {RELAY_HOSTNAME}\n");
         fs::write(dir.path().join("hosts"), names)?;
         Ok(Relay {
             up: None,
@@ -66,18 +66,18 @@ impl Relay {
         command
             .args(["up", "--listen", &format!("{starttls},{clear}")])
             .args(["--listen-tls", &tls, "--admin-listen", "off"])
-            .args(["--hostname", NAME, "--disk-bytes", "4GiB"])
+            .args(["--hostname", RELAY_HOSTNAME, "--disk-bytes", "4GiB"])
             .arg("-f")
             .arg(self.files())
             .arg("--data")
             .arg(self.data());
         self.up = Some(start(self.dir(), "up", &mut command)?);
         let greets = || {
-            let opened = self.enter(|| Dialogue::open(&starttls).is_ok());
+            let opened = self.enter(|| SmtpSession::open(&starttls).is_ok());
             opened.unwrap_or(false)
         };
         ensure!(
-            until(ARRIVAL_TIMEOUT, greets),
+            poll_until(ARRIVAL_TIMEOUT, greets),
             "nobody greets:\n{}",
             self.log()
         );
@@ -124,7 +124,7 @@ impl Relay {
     }
 
     /// Runs `postroad account` and returns its JSON output.
-    pub fn account(&self, arguments: &[&str]) -> Result<Value> {
+    pub fn run_account_command(&self, arguments: &[&str]) -> Result<Value> {
         let mut command = Command::new(program()?);
         command.arg("account").args(arguments).arg("-f");
         let output = run(command.arg(self.files()))?;
@@ -134,8 +134,9 @@ impl Relay {
 
     /// Creates an account that may send as `sender`, an address or domain, and returns its
     /// credentials.
-    pub fn add(&self, name: &str, sender: &str) -> Result<Account> {
-        let response = self.account(&["add", name, "--sender", sender, "-o", "json"])?;
+    pub fn add_account(&self, name: &str, sender: &str) -> Result<Account> {
+        let response =
+            self.run_account_command(&["add", name, "--sender", sender, "-o", "json"])?;
         let text = |field: &str| {
             response[field]
                 .as_str()
@@ -159,7 +160,7 @@ impl Relay {
         let before = count();
         change()?;
         ensure!(
-            until(ARRIVAL_TIMEOUT, || count() > before),
+            poll_until(ARRIVAL_TIMEOUT, || count() > before),
             "the change is not taken:\n{}",
             self.log()
         );

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 type Field = (String, String);
 
 /// A parsed DSN: three parts, the second being the RFC 3464 delivery status.
-pub struct Report {
+pub struct Dsn {
     /// The return path of the DSN itself.
     pub return_path: String,
     /// Names and values of the delivery-status part, unfolded, in order.
@@ -17,12 +17,12 @@ pub struct Report {
     pub original: String,
 }
 
-impl Report {
+impl Dsn {
     /// Parses a DSN.
     ///
     /// # Errors
     /// Describes the first RFC violation.
-    pub fn parse(message: &[u8]) -> Result<Report> {
+    pub fn parse(message: &[u8]) -> Result<Dsn> {
         let text = String::from_utf8(message.to_vec()).context("a report is text")?;
         let (header, body) = text.split_once("\n\n").context("no header")?;
         let header = fields(header);
@@ -39,7 +39,10 @@ impl Report {
         let boundary = boundary(&content_type).context("no boundary")?;
         let parts = parts(body, &boundary)?;
         ensure!(parts.len() == 3, "{} parts", parts.len());
-        let kinds: Vec<String> = parts.iter().map(|(header, _)| kind(header)).collect();
+        let kinds: Vec<String> = parts
+            .iter()
+            .map(|(header, _)| content_type_of(header))
+            .collect();
         ensure!(kinds[0] == "text/plain", "the first part is {}", kinds[0]);
         ensure!(
             ["message/delivery-status", "message/global-delivery-status"]
@@ -63,7 +66,7 @@ impl Report {
             .filter(|group| !group.trim().is_empty())
             .collect();
         let all = groups.iter().flat_map(|group| fields(group)).collect();
-        Ok(Report {
+        Ok(Dsn {
             return_path: find(&header, "Return-Path").context("no Return-Path")?,
             fields: all,
             recipients: groups.len() - 1,
@@ -74,7 +77,7 @@ impl Report {
     /// Returns the status of a failed recipient, or `None` if the DSN does not list it.
     ///
     /// # Errors
-    /// Fails if the action is not `failure_status` or there is no diagnostic.
+    /// Fails if the recipient's action is not "failed" or there is no diagnostic.
     pub fn failure_status(&self, recipient: &str) -> Result<Option<String>> {
         let is_first = |field: &Field| field.0 == "Final-Recipient";
         let is_theirs = |field: &Field| is_first(field) && field.1.ends_with(recipient);
@@ -108,7 +111,7 @@ impl Report {
     }
 }
 
-/// Names and unfolded values of a header block.
+/// Parses a header block into field names and unfolded values.
 fn fields(block: &str) -> Vec<Field> {
     let mut fields: Vec<Field> = Vec::new();
     for line in block.lines().filter(|line| !line.is_empty()) {
@@ -137,7 +140,7 @@ fn boundary(content_type: &str) -> Option<String> {
     }
 }
 
-/// Headers and contents of the parts.
+/// Splits a multipart body into the header fields and content of each part.
 fn parts(body: &str, boundary: &str) -> Result<Vec<(Vec<Field>, String)>> {
     let (parts, _) = body
         .split_once(&format!("\n--{boundary}--"))
@@ -154,7 +157,7 @@ fn parts(body: &str, boundary: &str) -> Result<Vec<(Vec<Field>, String)>> {
         .collect()
 }
 
-fn kind(header: &[Field]) -> String {
+fn content_type_of(header: &[Field]) -> String {
     let kind = find(header, "Content-Type").unwrap_or_else(|| "text/plain".to_owned());
     let kind = kind.split(';').next().unwrap_or_default();
     kind.trim().to_ascii_lowercase()

@@ -18,11 +18,11 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
 use super::ARRIVAL_TIMEOUT;
-use super::site::Site;
-use super::world::until;
+use super::site::DnsTestEnv;
+use super::world::poll_until;
 
-/// What rspamd adds to a message whose score reaches `add_header`.
-const MARK: &[u8] = b"X-Spam: Yes\r\n";
+/// The header field that rspamd adds to a message whose score reaches `add_header`.
+const SPAM_HEADER: &[u8] = b"X-Spam: Yes\r\n";
 /// Attempts in each phase (before, during and after the outage): several for each of the ten
 /// connections.
 const ATTEMPTS: usize = 100;
@@ -81,7 +81,7 @@ impl Rspamd {
         let process = start(dir, "rspamd", &mut command);
         self.process = Some(process.context("install it, on Debian with: apt-get install rspamd")?);
         ensure!(
-            until(ARRIVAL_TIMEOUT, || self.listens()),
+            poll_until(ARRIVAL_TIMEOUT, || self.listens()),
             "rspamd does not listen:\n{}",
             fs::read_to_string(dir.join("rspamd.log"))?
         );
@@ -105,14 +105,16 @@ impl Drop for Rspamd {
 
 /// Returns whether a delivered message has rspamd's header field. Fails if anything else was
 /// changed.
-fn is_marked(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
-    let rest = &copy.prefix[copy.trace.end..];
-    let mark = rest.windows(MARK.len()).position(|window| window == MARK);
+fn has_spam_header(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
+    let rest = &copy.prefix[copy.received_field.end..];
+    let mark = rest
+        .windows(SPAM_HEADER.len())
+        .position(|window| window == SPAM_HEADER);
     let expected = mark.map_or(sent.to_vec(), |at| {
-        [&sent[..at], MARK, &sent[at..]].concat()
+        [&sent[..at], SPAM_HEADER, &sent[at..]].concat()
     });
     ensure!(
-        copy.rest == (expected.len(), Digest::compute(&expected)),
+        copy.rest_len_and_digest == (expected.len(), Digest::compute(&expected)),
         "the content was changed:\n{}",
         String::from_utf8_lossy(&copy.prefix)
     );
@@ -128,21 +130,22 @@ struct Counts {
     released: usize,
 }
 
-/// Runs an outage. For every `onFailure`, accepted mail must arrive once and intact, and be marked
-/// if rspamd was running.
-fn outage(on_failure: &str) -> Result<Counts> {
-    let site = Site::start(&[])?;
+/// Kills and restarts rspamd under load, with `on_failure` as the milter's `onFailure` setting.
+/// Checks that accepted mail arrives once and intact, with rspamd's header field if rspamd was
+/// running.
+fn run_outage(on_failure: &str) -> Result<Counts> {
+    let site = DnsTestEnv::start(&[])?;
     let mut rspamd = Rspamd::start()?;
-    let relay = site.relay("Report", &rspamd.milter_config(on_failure), "")?;
+    let relay = site.start_relay("Report", &rspamd.milter_config(on_failure), "")?;
     let _inside = site.runtime.enter();
     let mut load = Load::new(u64::MAX, &["home.test"]);
     load.pause = Duration::from_millis(20);
     let mut client = Client::start_at(vec![relay.address.parse()?], load);
     let wait_for_attempts = || {
-        let attempts = || client.ledger.attempts().values().flatten().count();
+        let attempts = || client.attempt_log.attempts().values().flatten().count();
         let enough = attempts() + ATTEMPTS;
         ensure!(
-            until(ARRIVAL_TIMEOUT, || attempts() >= enough),
+            poll_until(ARRIVAL_TIMEOUT, || attempts() >= enough),
             "mail stands still:\n{}",
             relay.log()
         );
@@ -152,7 +155,7 @@ fn outage(on_failure: &str) -> Result<Counts> {
     let killed = Instant::now();
     rspamd.kill();
     ensure!(
-        until(ARRIVAL_TIMEOUT, || !rspamd.listens()),
+        poll_until(ARRIVAL_TIMEOUT, || !rspamd.listens()),
         "rspamd still listens"
     );
     wait_for_attempts()?;
@@ -164,9 +167,9 @@ fn outage(on_failure: &str) -> Result<Counts> {
     let mut counts = Counts::default();
     // The IDs that got 250, each with whether rspamd ran throughout the attempt.
     let mut accepted = Vec::new();
-    for (id, attempts) in client.ledger.attempts() {
+    for (id, attempts) in client.attempt_log.attempts() {
         for attempt in attempts {
-            let ran = attempt.ended < killed || attempt.begun > back;
+            let ran = attempt.ended < killed || attempt.started > back;
             match attempt.outcome {
                 Outcome::Acked => accepted.push((id, ran)),
                 Outcome::Refused(reply) if !ran && reply.starts_with("451 4.3.0") => {
@@ -178,11 +181,11 @@ fn outage(on_failure: &str) -> Result<Counts> {
     }
     let has_arrived = |id: &u64| site.sink.first_accepted_at(*id).is_some();
     if on_failure == "Hold" {
-        until(ARRIVAL_TIMEOUT, || {
+        poll_until(ARRIVAL_TIMEOUT, || {
             accepted.iter().all(|(id, ran)| !ran || has_arrived(id))
         });
         for (id, copies) in site.sink.copies() {
-            let marked = is_marked(&copies[0], &client.load.message(id))?;
+            let marked = has_spam_header(&copies[0], &client.load.message(id))?;
             ensure!(marked, "message {id} was neither scanned nor held");
         }
         let answer = run(Command::new(program()?)
@@ -193,7 +196,7 @@ fn outage(on_failure: &str) -> Result<Counts> {
         let done = serde_json::from_str::<serde_json::Value>(&answer)?["done"].as_u64();
         counts.released = done.context(answer)?.try_into()?;
     }
-    until(ARRIVAL_TIMEOUT, || {
+    poll_until(ARRIVAL_TIMEOUT, || {
         accepted.iter().all(|(id, _)| has_arrived(id))
     });
     let mut arrived = site.sink.copies();
@@ -205,7 +208,7 @@ fn outage(on_failure: &str) -> Result<Counts> {
             copies.len(),
             relay.log()
         );
-        match is_marked(&copies[0], &client.load.message(*id))? {
+        match has_spam_header(&copies[0], &client.load.message(*id))? {
             true => counts.marked += 1,
             false => {
                 ensure!(!ran, "message {id} has no mark, though rspamd ran");
@@ -228,7 +231,7 @@ fn outage(on_failure: &str) -> Result<Counts> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
-    let counts = outage("Defer")?;
+    let counts = run_outage("Defer")?;
     ensure!(counts.deferred > 0 && counts.unmarked == 0, "{counts:?}");
     Ok(())
 }
@@ -236,7 +239,7 @@ fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_accept_mail_passes_unscanned() -> Result<()> {
-    let counts = outage("Accept")?;
+    let counts = run_outage("Accept")?;
     ensure!(counts.deferred == 0 && counts.unmarked > 0, "{counts:?}");
     Ok(())
 }
@@ -244,7 +247,7 @@ fn under_accept_mail_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_hold_unscanned_mail_waits_until_it_is_released() -> Result<()> {
-    let counts = outage("Hold")?;
+    let counts = run_outage("Hold")?;
     let held = counts.unmarked > 0 && counts.released == counts.unmarked;
     ensure!(counts.deferred == 0 && held, "{counts:?}");
     Ok(())

@@ -15,8 +15,8 @@ use super::clients::{Client, RECIPIENT, Security};
 use super::relay::{Account, Relay, with_relay};
 
 const PAGE: &str = "docs/send-from-your-application.md";
-/// The sender domain of the manual's accounts. The target of example.com does not listen, so mail
-/// stays queued.
+/// Resources that declare the sender domain of the manual's accounts, and the recipient domain
+/// example.com. Its target does not listen, so mail stays queued.
 const RESOURCES: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -33,7 +33,7 @@ const SETTINGS_PLACEHOLDER: &str = "@SETTINGS@";
 /// Placeholder for the password in the manual.
 const PASSWORD_PLACEHOLDER: &str = "...";
 
-const DEVICES: &str = "Printers, scanners and other old devices";
+const DEVICES_HEADING: &str = "Printers, scanners and other old devices";
 
 /// An application covered by the manual page.
 struct Application {
@@ -55,14 +55,14 @@ const fn app(heading: &'static str, example: usize, folder: &'static str) -> App
     }
 }
 
-const fn fetching(app: Application, language: &'static str) -> Application {
+const fn with_libraries(app: Application, language: &'static str) -> Application {
     Application {
         language: Some(language),
         ..app
     }
 }
 
-/// An example below a heading of the page.
+/// Returns code block `number` (from 0) under `heading` in the manual page.
 fn example(heading: &str, number: usize) -> Result<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -112,7 +112,8 @@ impl Application {
                 text.replace(SETTINGS_PLACEHOLDER, &settings),
             )?;
         }
-        // Outside the relay's network, which reaches no package registry.
+        // Run the `prepare` script outside the relay's network namespace, which cannot reach a
+        // package registry.
         if dir.join("prepare").exists() {
             run(Command::new("sh").args(["-e", "prepare"]).current_dir(&dir))?;
         }
@@ -138,17 +139,20 @@ impl Application {
 }
 
 /// Checks that each application can send with its settings, and then a device without TLS.
-fn all_send(applications: &[Application]) {
+fn check_applications_send(applications: &[Application]) {
     with_relay(RESOURCES, |relay| {
-        fs::write(relay.files().join("edge.yaml"), example(DEVICES, 0)?)?;
+        fs::write(
+            relay.files().join("edge.yaml"),
+            example(DEVICES_HEADING, 0)?,
+        )?;
         let mut accounts = BTreeMap::new();
         for application in applications {
             let name = application.account()?;
             if let Entry::Vacant(place) = accounts.entry(name.clone()) {
-                place.insert(relay.add(&name, "shop.example")?);
+                place.insert(relay.add_account(&name, "shop.example")?);
             }
         }
-        let device = relay.add("printer", "printer@shop.example")?;
+        let device = relay.add_account("printer", "printer@shop.example")?;
         relay.start()?;
         for application in applications {
             let account: &Account = &accounts[&application.account()?];
@@ -162,11 +166,11 @@ fn all_send(applications: &[Application]) {
 
 #[test]
 fn settings_of_the_manual_work_as_they_stand() {
-    all_send(&[
-        fetching(app("Django", 0, "django"), "python"),
-        fetching(app("Spring Boot", 0, "spring"), "java"),
-        fetching(app("Nodemailer", 0, "nodemailer"), "node"),
-        fetching(app("Go", 0, "go"), "go"),
+    check_applications_send(&[
+        with_libraries(app("Django", 0, "django"), "python"),
+        with_libraries(app("Spring Boot", 0, "spring"), "java"),
+        with_libraries(app("Nodemailer", 0, "nodemailer"), "node"),
+        with_libraries(app("Go", 0, "go"), "go"),
     ]);
 }
 
@@ -182,13 +186,13 @@ fn settings_of_the_newest_django() {
         eprintln!("skipped: needs Python 3.12 or later; name it in PYTHON");
         return;
     }
-    all_send(&[fetching(app("Django", 1, "django"), "python")]);
+    check_applications_send(&[with_libraries(app("Django", 1, "django"), "python")]);
 }
 
 #[test]
 #[ignore = "needs the packages php-cli, libphp-phpmailer and php-symfony-mailer"]
 fn settings_of_php() {
-    all_send(&[
+    check_applications_send(&[
         app("PHPMailer", 0, "phpmailer"),
         app("Laravel", 0, "laravel"),
         app("Nextcloud", 0, "nextcloud"),
@@ -198,13 +202,13 @@ fn settings_of_php() {
 #[test]
 #[ignore = "needs the package ruby-actionmailer"]
 fn settings_of_ruby() {
-    all_send(&[app("Rails", 0, "rails"), app("GitLab", 0, "gitlab")]);
+    check_applications_send(&[app("Rails", 0, "rails"), app("GitLab", 0, "gitlab")]);
 }
 
 #[test]
 #[ignore = "fetches Alertmanager from Debian's packages, and a library of Grafana"]
 fn settings_of_monitoring() {
-    all_send(&[
+    check_applications_send(&[
         app("Alertmanager", 0, "alertmanager"),
         app("Grafana", 0, "grafana"),
     ]);

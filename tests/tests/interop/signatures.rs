@@ -14,15 +14,15 @@ use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::common::verify::DomainKey;
 use mail_auth::dkim::DkimSigner;
 
-const FIELD: &[u8] = b"DKIM-Signature:";
+const DKIM_FIELD_PREFIX: &[u8] = b"DKIM-Signature:";
 
-/// The DKIM key of a domain, and its record.
+/// A domain's Ed25519 DKIM key pair and its DNS record.
 pub struct Key {
     domain: &'static str,
-    /// PKCS#8, in DER.
+    /// The private key, as PKCS#8 DER.
     pub private: Vec<u8>,
-    /// The text of its TXT record, for the selector `s`.
-    pub published: String,
+    /// The text of the key's DNS TXT record, for the selector `s`.
+    pub txt_record: String,
     record: DomainKey,
 }
 
@@ -37,7 +37,7 @@ impl Key {
             domain,
             private,
             record: DomainKey::parse(record.as_bytes())?,
-            published: record,
+            txt_record: record,
         })
     }
 
@@ -58,7 +58,7 @@ impl Key {
 ///
 /// # Errors
 /// Fails if any signature is invalid.
-pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
+pub fn verified_dkim_domains(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
     let message = with_crlf(message);
     let mut signers = Vec::new();
     let mut at = 0;
@@ -68,8 +68,8 @@ pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
         if line == b"\r" {
             break;
         }
-        if line.starts_with(FIELD) {
-            signers.push(signer(&message[at..], keys)?);
+        if line.starts_with(DKIM_FIELD_PREFIX) {
+            signers.push(verify_first_signature(&message[at..], keys)?);
         }
         at += length + 1;
     }
@@ -77,7 +77,7 @@ pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
 }
 
 /// Verifies the first signature and returns its domain.
-fn signer(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
+fn verify_first_signature(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
     let message = AuthenticatedMessage::parse(message).context("it cannot be parsed")?;
     let signature = &message.dkim_headers.first().context("a bad field")?.header;
     let mut keys = keys.into_iter();
@@ -118,7 +118,7 @@ fn with_crlf(message: &[u8]) -> Vec<u8> {
     lines
 }
 
-/// A person's S/MIME certificate, in files of a directory.
+/// A test sender's S/MIME certificate and key, stored as files in the given directory.
 pub struct Smime<'d>(&'d Path);
 
 impl<'d> Smime<'d> {

@@ -15,9 +15,9 @@ use harness::queue::free_address;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::verification::results;
-use super::world::{domain, until, up_command};
-use super::{ARRIVAL_TIMEOUT, Dialogue};
+use super::verification::auth_results;
+use super::world::{domain, poll_until, up_command};
+use super::{ARRIVAL_TIMEOUT, SmtpSession};
 use test_support::knot::{self, Knot};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -26,8 +26,9 @@ pub const PYTHON: &str = "/usr/bin/python3";
 /// Maximum bytes per string in a TXT record (RFC 1035 section 3.3).
 const TXT_STRING_BYTES_MAX: usize = 255;
 
-/// Prints a signature for each selector.
-const SIGN: &str = r#"
+/// Python script that signs a message with dkimpy and prints one DKIM-Signature field for each
+/// selector.
+const SIGN_SCRIPT: &str = r#"
 import dkim, os, sys
 key, message, domain, form, *selectors = map(os.fsencode, sys.argv[1:])
 key, message = open(key, "rb").read(), open(message, "rb").read()
@@ -38,20 +39,20 @@ for selector in selectors:
 
 /// The DNS and next hop around a relay. `shop.test` and `list.test` send mail, the relay hosts
 /// `home.test`, the sink is the MX of `away.test`, and `block.test` is a working block list.
-pub struct Site {
-    /// Names without `.test`, each with the text of its TXT record.
+pub struct DnsTestEnv {
+    /// The published TXT records, as (name without `.test`, text).
     pub txt_records: Vec<(String, String)>,
     pub sink: Sink,
-    /// The runtime of the sink.
+    /// The Tokio runtime on which the fake next hop runs.
     pub runtime: Runtime,
     resolver: String,
     _knot: Knot,
     dir: TempDir,
 }
 
-impl Site {
+impl DnsTestEnv {
     /// Starts the name server and sink. `more` adds TXT records.
-    pub fn start(more: &[(&str, &str)]) -> Result<Site> {
+    pub fn start(more: &[(&str, &str)]) -> Result<DnsTestEnv> {
         let dir = tempfile::tempdir_in("/var/tmp")?;
         let openssl = |line: &str| {
             run(Command::new("openssl")
@@ -85,7 +86,7 @@ impl Site {
         let port = knot::port(&[LOOPBACK]).context("knotd is missing: apt-get install knot")?;
         let runtime = Runtime::new()?;
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
-        Ok(Site {
+        Ok(DnsTestEnv {
             txt_records: txt_records.iter().chain(more).map(owned).collect(),
             sink: runtime.block_on(Sink::start())?,
             runtime,
@@ -95,34 +96,35 @@ impl Site {
         })
     }
 
-    /// Writes a file that lasts as long as the site.
+    /// Writes a file in the test environment's temporary directory and returns its path.
     pub fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
         let path = self.dir.path().join(name);
         fs::write(&path, text)?;
         Ok(path)
     }
 
-    /// A message with one RSA signature for each selector. `form`: the canonicalization of header
-    /// and body.
+    /// Returns `message` with one RSA DKIM signature for each selector. `canonicalization` is the
+    /// canonicalization of both header and body.
     pub fn sign(
         &self,
         message: &str,
         domain: &str,
-        form: &str,
+        canonicalization: &str,
         selectors: &[&str],
     ) -> Result<String> {
         let fields = run(Command::new(PYTHON)
-            .args(["-c", SIGN])
+            .args(["-c", SIGN_SCRIPT])
             .arg(self.dir.path().join("key"))
             .arg(self.write("unsigned", message)?)
-            .args([domain, form])
+            .args([domain, canonicalization])
             .args(selectors))
         .context("this needs dkimpy, on Debian: apt-get install python3-dkim")?;
         Ok(fields + message)
     }
 
-    /// Starts a relay for `home.test`. `pool`: fields of its EdgePool; `more`: further resources.
-    pub fn relay(&self, verification: &str, pool: &str, more: &str) -> Result<Relay> {
+    /// Starts a relay for `home.test` with the given verification mode. `pool` holds extra EdgePool
+    /// spec fields, and `more` holds extra resources.
+    pub fn start_relay(&self, verification: &str, pool: &str, more: &str) -> Result<Relay> {
         let home = domain("home.test", &format!("127.0.0.1:{}", self.sink.port), "").replace(
             "inbound: {",
             &format!("inbound: {{verification: \"{verification}\", "),
@@ -139,7 +141,9 @@ impl Site {
             address,
             dir,
         };
-        let greets = until(ARRIVAL_TIMEOUT, || Dialogue::open(&relay.address).is_ok());
+        let greets = poll_until(ARRIVAL_TIMEOUT, || {
+            SmtpSession::open(&relay.address).is_ok()
+        });
         ensure!(greets, "nobody greets:\n{}", relay.log());
         Ok(relay)
     }
@@ -147,11 +151,11 @@ impl Site {
     /// Waits for a message and returns its `Authentication-Results`, or an empty string if it has
     /// none.
     pub fn wait_for_auth_results(&self, id: u64) -> Result<String> {
-        let wait_for_auth_results = until(ARRIVAL_TIMEOUT, || {
+        let wait_for_auth_results = poll_until(ARRIVAL_TIMEOUT, || {
             self.sink.first_accepted_at(id).is_some()
         });
         ensure!(wait_for_auth_results, "message {id} did not arrive");
-        Ok(results(&self.sink.copies()[&id][0].prefix).concat())
+        Ok(auth_results(&self.sink.copies()[&id][0].prefix).concat())
     }
 }
 
@@ -167,12 +171,12 @@ pub struct Relay {
 pub struct Envelope {
     pub from: &'static str,
     pub to: &'static str,
-    /// BDAT instead of DATA.
+    /// Whether to send the content with BDAT instead of DATA.
     pub chunked: bool,
 }
 
 /// Mail sent directly from `shop.test` to the relay's domain.
-pub const DIRECT: Envelope = Envelope {
+pub const DIRECT_ENVELOPE: Envelope = Envelope {
     from: "news@shop.test",
     to: "ann@home.test",
     chunked: false,
@@ -182,12 +186,12 @@ impl Relay {
     /// Sends a message on a new connection and returns the time from its first byte to the 250. No
     /// line may start with a dot.
     pub fn send(&self, envelope: Envelope, id: u64, message: &str) -> Result<Duration> {
-        let mut dialogue = Dialogue::open(&self.address)?;
+        let mut dialogue = SmtpSession::open(&self.address)?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect(&format!("MAIL FROM:<{}> BODY=8BITMIME", envelope.from), 250)?;
         dialogue.expect(&format!("RCPT TO:<{}>", envelope.to), 250)?;
         let content = format!("X-Id: {id}\r\n{message}");
-        // The client appends the final CRLF.
+        // Omit the final CRLF, because the SMTP test client appends one to every command.
         let wire = if envelope.chunked {
             format!(
                 "BDAT {} LAST\r\n{}",

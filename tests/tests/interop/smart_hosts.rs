@@ -12,9 +12,9 @@ use harness::process::node::program;
 use harness::program::start;
 use harness::queue::free_address;
 
-use super::next_hops::mailboxes;
-use super::world::until;
-use super::{ARRIVAL_TIMEOUT, Dialogue};
+use super::next_hops::mailbox_config;
+use super::world::poll_until;
+use super::{ARRIVAL_TIMEOUT, SmtpSession};
 
 /// Each SASL mechanism, with the sender domain that uses it.
 const MECHANISMS: [(&str, &str); 3] = [
@@ -44,15 +44,15 @@ struct Provider {
 
 impl Provider {
     fn start(dir: &Path, password: &str) -> Result<Provider> {
-        postfix::installed()?;
-        // Debian's Postfix uses this directory regardless of its config.
+        postfix::check_installed()?;
+        // Debian's Postfix reads its SASL config from `etc/sasl`, regardless of its settings.
         let sasl = dir.join("etc/sasl");
         fs::create_dir_all(&sasl)?;
         set_password(dir, password)?;
         write_certificate(dir)?;
         let path = |name: &str| dir.join(name).display().to_string();
         let users = "/^alice@away\\.test$/ alice/\n";
-        let mut setup = mailboxes(dir, &free_address()?, "away.test", users)?
+        let mut setup = mailbox_config(dir, &free_address()?, "away.test", users)?
             .set("mynetworks", "192.0.2.1/32")
             .set(
                 "smtpd_relay_restrictions",
@@ -148,15 +148,15 @@ fn resources(provider: &Provider) -> String {
     all.collect::<Vec<_>>().join("---\n")
 }
 
-struct World {
+struct SmartHostEnv {
     provider: Provider,
     _up: Process,
     edge: String,
     dir: tempfile::TempDir,
 }
 
-impl World {
-    fn start() -> Result<World> {
+impl SmartHostEnv {
+    fn start() -> Result<SmartHostEnv> {
         let dir = tempfile::Builder::new()
             .prefix("postroad-provider-")
             .tempdir_in("/var/tmp")?;
@@ -181,14 +181,14 @@ impl World {
             .arg("--data")
             .arg(dir.path().join("data"));
         let up = start(dir.path(), "up", &mut command)?;
-        let world = World {
+        let world = SmartHostEnv {
             provider,
             _up: up,
             edge,
             dir,
         };
         ensure!(
-            until(ARRIVAL_TIMEOUT, || Dialogue::open(&world.edge).is_ok()),
+            poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(&world.edge).is_ok()),
             "nobody greets:\n{}",
             world.logs()
         );
@@ -220,7 +220,7 @@ impl World {
     }
 
     fn expect_delivered(&self, messages: usize) -> Result<()> {
-        let arrived = until(ARRIVAL_TIMEOUT, || self.provider.count() >= messages);
+        let arrived = poll_until(ARRIVAL_TIMEOUT, || self.provider.count() >= messages);
         let count = self.provider.count();
         ensure!(
             arrived && count == messages,
@@ -231,12 +231,12 @@ impl World {
     }
 }
 
-fn with(test: impl FnOnce(&World) -> Result<()>) {
+fn with_smart_host(test: impl FnOnce(&SmartHostEnv) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
     }
-    let outcome = World::start().and_then(|world| {
+    let outcome = SmartHostEnv::start().and_then(|world| {
         test(&world).with_context(|| format!("in this world:\n{}", world.logs()))
     });
     if let Err(error) = outcome {
@@ -246,7 +246,7 @@ fn with(test: impl FnOnce(&World) -> Result<()>) {
 
 #[test]
 fn smart_host_login_works_and_defers_on_wrong_password() {
-    with(|world| {
+    with_smart_host(|world| {
         for (_, domain) in MECHANISMS {
             world.send(domain)?;
         }
@@ -256,15 +256,17 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
             let log = world.provider.postfix.log();
             ensure!(log.contains(&expected), "nobody logged in by {mechanism}");
         }
-        // The provider's administrator changes the password first.
+        // Change the password at the provider only, so that the relay's stored password becomes
+        // wrong.
         set_password(&world.provider.dir, "second")?;
-        // A login stays valid until its connection closes.
+        // Wait until the relay's connections close, because an existing login stays valid until
+        // then.
         let ended = || {
             let log = world.provider.postfix.log();
             log.matches("disconnect from").count() >= MECHANISMS.len()
         };
         ensure!(
-            until(ARRIVAL_TIMEOUT, ended),
+            poll_until(ARRIVAL_TIMEOUT, ended),
             "an idle connection stays open"
         );
         let (_, domain) = MECHANISMS[0];
@@ -275,25 +277,26 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
                 .is_ok_and(|list| list.contains("535"))
         };
         ensure!(
-            until(ARRIVAL_TIMEOUT, waits),
+            poll_until(ARRIVAL_TIMEOUT, waits),
             "it does not wait: {}",
             world.queue(&["list"])?
         );
         let secret = world.dir.path().join("files/secrets/provider/password");
         fs::write(secret, "second\n")?;
-        // The message is retried without manual action.
+        // With the new password in place, the message must be retried and delivered without manual
+        // action.
         world.expect_delivered(MECHANISMS.len() + 1)
     });
 }
 
 #[test]
 fn mail_is_deferred_until_client_certificate_is_trusted() {
-    with(|world| {
+    with_smart_host(|world| {
         world.send("connector.example")?;
         let list = || world.queue(&["list", "-o", "json"]).unwrap_or_default();
         let waits = || list().contains("certificate");
         ensure!(
-            until(ARRIVAL_TIMEOUT, waits),
+            poll_until(ARRIVAL_TIMEOUT, waits),
             "it does not wait: {}",
             list()
         );

@@ -13,8 +13,8 @@ use test_support::knot;
 
 use super::next_hops::{NextHop, Server};
 use super::signatures::Key;
-use super::world::{domain, until, up_with_resolver};
-use super::{ARRIVAL_TIMEOUT, Dialogue};
+use super::world::{domain, poll_until, start_up_with_resolver};
+use super::{ARRIVAL_TIMEOUT, SmtpSession};
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -27,8 +27,9 @@ fn message(from: &str) -> String {
     )
 }
 
-/// The Authentication-Results fields of a message, each on one line.
-pub fn results(message: &[u8]) -> Vec<String> {
+/// Returns the values of a message's Authentication-Results header fields, each unfolded to one
+/// line.
+pub fn auth_results(message: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(message)
         .replace("\n\t", " ")
         .replace("\n ", " ");
@@ -47,7 +48,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     let zone = format!(
         "@ NS ns1\nns1 A 127.0.0.1\norigin TXT \"v=spf1 ip4:127.0.0.1 -all\"\ns._domainkey.origin TXT \"{}\"\n\
          _dmarc.origin TXT \"v=DMARC1; p=reject\"\nbank TXT \"v=spf1 -all\"\n_dmarc.bank TXT \"v=DMARC1; p=reject\"\n",
-        key.published
+        key.txt_record
     );
     let port = knot::port(&[LOOPBACK]).context("knotd is missing")?;
     let _knot = Knot::start(
@@ -73,7 +74,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     let resources = domain("postfix.test", &postfix.address, "")
         + &enforcing.replace("inbound: {", "inbound: {verification: Enforce, ");
     let edge = free_address()?;
-    let _up = up_with_resolver(
+    let _up = start_up_with_resolver(
         &format!("127.0.0.1:{port}"),
         &dir.path().join("up"),
         &edge,
@@ -83,7 +84,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         || fs::read_to_string(dir.path().join("up/up.log")).unwrap_or_default() + &postfix.log();
     for address in [&edge, &postfix.address, &strict.address] {
         ensure!(
-            until(ARRIVAL_TIMEOUT, || Dialogue::open(address).is_ok()),
+            poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(address).is_ok()),
             "nobody greets:\n{}",
             logs()
         );
@@ -110,13 +111,13 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         ))
     };
     let arrived = |at: &NextHop, user: &str| -> Result<Vec<String>> {
-        until(ARRIVAL_TIMEOUT, || {
+        poll_until(ARRIVAL_TIMEOUT, || {
             at.message(user).is_ok_and(|found| found.is_some())
         });
         let found = at
             .message(user)?
             .with_context(|| format!("nothing for {user}:\n{}", logs()))?;
-        Ok(results(&found))
+        Ok(auth_results(&found))
     };
 
     let genuine = key.sign(&message("ann@origin.test"))?;

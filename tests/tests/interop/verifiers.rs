@@ -8,9 +8,9 @@ use harness::child::run;
 use serde_json::{Map, Value, json};
 
 use super::signatures::Key;
-use super::site::{DIRECT, Envelope, PYTHON, Site, shop_message};
+use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Envelope, PYTHON, shop_message};
 
-/// Prints SPF, DKIM and DMARC for each case.
+/// Node.js script that prints mailauth's SPF, DKIM and DMARC results for each test case.
 const MAILAUTH: &str = r#"
 const {authenticate} = require('mailauth');
 const {texts, cases} = require(process.argv[1]);
@@ -65,7 +65,7 @@ const ORIGINAL_RETURN_PATH: &str = "bounces@far.shop.test";
 const LIST_RETURN_PATH: &str = "owner@list.test";
 
 /// Returns the name, return path and message of each case.
-fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, String)>> {
+fn cases(site: &DnsTestEnv, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, String)>> {
     let plain = shop_message(
         "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n",
         "Dear Ann,\r\n\r\nit is on its way. \r\nGr\u{fc}\u{df}e\r\n",
@@ -88,8 +88,8 @@ fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, 
         .replace("\u{fc}\u{df}", "=C3=BC=C3=9F");
     let rewritten = signed.replace("<news@shop.test>", "<all@list.test>");
     Ok(vec![
-        ("direct", DIRECT.from, signed.clone()),
-        ("direct, unsigned", DIRECT.from, plain.clone()),
+        ("direct", DIRECT_ENVELOPE.from, signed.clone()),
+        ("direct, unsigned", DIRECT_ENVELOPE.from, plain.clone()),
         ("forwarded", ORIGINAL_RETURN_PATH, forwarded(&signed)),
         (
             "forwarded, unsigned",
@@ -150,8 +150,8 @@ fn method_results<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
 #[ignore = "needs knot, mailauth, dkimpy and libopendmarc"]
 fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
     let key = Key::new("shop.test")?;
-    let site = Site::start(&[
-        ("s._domainkey.shop", &key.published),
+    let site = DnsTestEnv::start(&[
+        ("s._domainkey.shop", &key.txt_record),
         ("far.shop", "v=spf1 ip4:192.0.2.1 -all"),
     ])?;
     let cases = cases(&site, &key)?;
@@ -175,14 +175,21 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
     let verdicts: Vec<_> = mailauth.lines().zip(others.lines()).collect();
     ensure!(verdicts.len() == cases.len(), "{mailauth}{others}");
 
-    let relay = site.relay("Report", "", "")?;
+    let relay = site.start_relay("Report", "", "")?;
     let mut differ = Vec::new();
     println!(
         "| mail | Postroad: SPF, DKIM, DMARC | mailauth: the same | dkimpy: DKIM | OpenDMARC: DMARC |"
     );
     println!("|---|---|---|---|---|");
     for (id, ((name, from, message), (mailauth, others))) in (0..).zip(cases.iter().zip(verdicts)) {
-        relay.send(Envelope { from, ..DIRECT }, id, message)?;
+        relay.send(
+            Envelope {
+                from,
+                ..DIRECT_ENVELOPE
+            },
+            id,
+            message,
+        )?;
         let field = site
             .wait_for_auth_results(id)
             .with_context(|| relay.log())?;
@@ -198,8 +205,8 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
             "| {name} | {ours} | {mailauth} | {} |",
             others.replace(' ', " | ")
         );
-        // mailauth calls a wrong body hash neutral. RFC 8601 section 2.7.1 has fail for a signature
-        // that does not verify.
+        // mailauth reports a wrong body hash as "neutral". RFC 8601 section 2.7.1 specifies "fail"
+        // for a signature that does not verify, so treat the two as equal.
         if ours != mailauth.replace("neutral", "fail") || others != format!("{dkim} {dmarc}") {
             differ.push(format!("{name}: {field}"));
         }

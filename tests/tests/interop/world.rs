@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::child::{Process, run};
-use harness::postfix::{self, Postfix, Setup};
+use harness::postfix::{self, Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start;
 use harness::queue::free_address;
 
 use super::conversion::users;
-use super::next_hops::{NextHop, Server, mailboxes};
+use super::next_hops::{NextHop, Server, mailbox_config};
 use super::signatures::Key;
 
 /// The domain whose mail the relay signs, if [`Spec::next_hops`] is not empty.
-pub const SIGNED: &str = "signed.test";
+pub const SIGNED_DOMAIN: &str = "signed.test";
 /// Timeout for all servers to start on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for the test environment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,31 +31,31 @@ pub struct Spec {
     /// The next hop's message size limit in bytes.
     pub next_hop_size_limit: Option<u64>,
     /// Additional next hops, each with its own domain. If any are given, clients may relay and mail
-    /// from [`SIGNED`] is signed.
+    /// from [`SIGNED_DOMAIN`] is signed.
     pub next_hops: &'static [Server],
 }
 
 /// All servers of the test environment, on free ports. Removed on drop.
-pub struct World {
+pub struct TestEnv {
     // Dropped in this order: the client first, the next hop last, then their files.
-    front: Postfix,
+    client_postfix: Postfix,
     _middle: Process,
     back: Postfix,
     pub next_hops: Vec<NextHop>,
-    /// The DKIM key of [`SIGNED`].
+    /// The DKIM key of [`SIGNED_DOMAIN`].
     pub key: Key,
     front_address: String,
     edge_address: String,
     dir: tempfile::TempDir,
 }
 
-impl World {
+impl TestEnv {
     /// Starts all servers and waits until they listen.
     ///
     /// # Errors
     /// Fails if a server does not start, Postfix is missing, or the user is not root.
-    pub fn start(spec: Spec) -> Result<World> {
-        postfix::installed()
+    pub fn start(spec: Spec) -> Result<TestEnv> {
+        postfix::check_installed()
             .context("POSTROAD_SKIP_INTEROP=1 leaves out the tests with Postfix")?;
         // Avoid the build directory, which other users often cannot enter.
         let dir = tempfile::Builder::new()
@@ -65,7 +65,7 @@ impl World {
         let at = |name: &str| dir.path().join(name);
         let (front_address, edge_address, back_address) =
             (free_address()?, free_address()?, free_address()?);
-        let setup = next_hop(&at("back"), &back_address, spec)?;
+        let setup = next_hop_config(&at("back"), &back_address, spec)?;
         let back = Postfix::start(&at("back"), &setup, |name| Command::new(name))?;
         let mut next_hops = Vec::new();
         for server in spec.next_hops {
@@ -73,17 +73,17 @@ impl World {
             fs::create_dir(&dir)?;
             next_hops.push(NextHop::start(*server, &dir, free_address()?, &users())?);
         }
-        let key = Key::new(SIGNED)?;
+        let key = Key::new(SIGNED_DOMAIN)?;
         let secret = at("up/files/secrets/signed");
         fs::create_dir_all(&secret)?;
         fs::write(secret.join("private.key"), &key.private)?;
         let resources = resources(&back_address, &next_hops, spec);
-        let middle = up(&at("up"), &edge_address, &resources)?;
+        let middle = start_up(&at("up"), &edge_address, &resources)?;
         let relayhost = format!(
             "[127.0.0.1]:{}",
             edge_address.rsplit(':').next().unwrap_or_default()
         );
-        let mut setup = Setup::new(&front_address)
+        let mut setup = PostfixConfig::new(&front_address)
             .set("relayhost", &relayhost)
             .set("myorigin", "front.test")
             .set("smtpd_relay_restrictions", "permit_mynetworks, reject")
@@ -91,8 +91,8 @@ impl World {
             .set("default_destination_concurrency_limit", "2");
         setup.log = true;
         let front = Postfix::start(&at("front"), &setup, |name| Command::new(name))?;
-        let world = World {
-            front,
+        let world = TestEnv {
+            client_postfix: front,
             _middle: middle,
             back,
             next_hops,
@@ -104,9 +104,9 @@ impl World {
         let addresses = [&world.front_address, &world.edge_address, &back_address];
         let further = world.next_hops.iter().map(|next_hop| &next_hop.address);
         for address in addresses.into_iter().chain(further) {
-            let listens = || super::Dialogue::open(address).is_ok();
+            let listens = || super::SmtpSession::open(address).is_ok();
             ensure!(
-                until(START_LIMIT, listens),
+                poll_until(START_TIMEOUT, listens),
                 "nobody greets at {address}:\n{}",
                 world.logs()
             );
@@ -115,7 +115,7 @@ impl World {
     }
 
     /// Returns the address of the client Postfix.
-    pub fn front(&self) -> &str {
+    pub fn client_postfix(&self) -> &str {
         &self.front_address
     }
 
@@ -125,12 +125,12 @@ impl World {
     }
 
     /// Returns the log of the client Postfix.
-    pub fn front_log(&self) -> String {
-        self.front.log()
+    pub fn client_postfix_log(&self) -> String {
+        self.client_postfix.log()
     }
 
     /// Returns the log of the next hop Postfix.
-    pub fn back_log(&self) -> String {
+    pub fn next_hop_log(&self) -> String {
         self.back.log()
     }
 
@@ -140,7 +140,7 @@ impl World {
         let further: String = self.next_hops.iter().map(NextHop::log).collect();
         format!(
             "-- in front --\n{}\n-- postroad --\n{ours}\n-- behind --\n{}{further}",
-            self.front.log(),
+            self.client_postfix.log(),
             self.back.log()
         )
     }
@@ -177,8 +177,8 @@ impl World {
             .arg(self.dir.path().join("up/data")))
     }
 
-    /// How many messages a mailbox has.
-    pub fn count(&self, mailbox: &str) -> usize {
+    /// Returns the number of messages in a mailbox.
+    pub fn message_count(&self, mailbox: &str) -> usize {
         let new = self.mailbox_dir(mailbox).join("new");
         fs::read_dir(new).map_or(0, Iterator::count)
     }
@@ -186,7 +186,7 @@ impl World {
     /// Waits until a mailbox has `messages` messages and returns them. More are an error, since
     /// they would be duplicates.
     pub fn mailbox(&self, mailbox: &str, messages: usize, limit: Duration) -> Result<Vec<Vec<u8>>> {
-        until(limit, || self.count(mailbox) >= messages);
+        poll_until(limit, || self.message_count(mailbox) >= messages);
         let mut found = Vec::new();
         for entry in fs::read_dir(self.mailbox_dir(mailbox).join("new"))
             .into_iter()
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Returns the DSNs received so far.
-    pub fn reports(&self) -> Result<Vec<Vec<u8>>> {
+    pub fn received_dsns(&self) -> Result<Vec<Vec<u8>>> {
         let new = fs::read_dir(self.mailbox_dir("sender").join("new"));
         let entries = new.into_iter().flatten();
         entries.map(|entry| Ok(fs::read(entry?.path())?)).collect()
@@ -225,7 +225,7 @@ impl World {
 }
 
 /// Polls a condition until it is true. Returns `false` on timeout.
-pub fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+pub fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let end = Instant::now() + limit;
     loop {
         if condition() {
@@ -239,16 +239,17 @@ pub fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 /// Returns the config of the next hop Postfix, which hosts example.com and the senders' domains.
-fn next_hop(dir: &Path, listen: &str, spec: Spec) -> Result<Setup> {
+fn next_hop_config(dir: &Path, listen: &str, spec: Spec) -> Result<PostfixConfig> {
     let grey = dir.join("grey");
     fs::create_dir_all(dir)?;
     fs::write(&grey, "/^grey@/ 450 4.2.0 Greylisted, come again\n")?;
     let users = "/^(alice|grey)@example\\.com$/ alice/\n/^user[0-9]+@example\\.com$/ users/\n\
          /^j\u{f6}rg@example\\.com$/ joerg/\n/^sender@(origin|signed)\\.test$/ sender/\n";
-    let mut setup = mailboxes(dir, listen, "example.com, origin.test, signed.test", users)?.set(
-        "smtpd_recipient_restrictions",
-        &format!("check_recipient_access regexp:{}", grey.display()),
-    );
+    let mut setup = mailbox_config(dir, listen, "example.com, origin.test, signed.test", users)?
+        .set(
+            "smtpd_recipient_restrictions",
+            &format!("check_recipient_access regexp:{}", grey.display()),
+        );
     if let Some(bytes) = spec.next_hop_size_limit {
         setup = setup.set("message_size_limit", &bytes.to_string());
     }
@@ -272,7 +273,7 @@ fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
     let networks = "networks: [127.0.0.0/8]";
     let key = "dkim: {mode: Imported, keys: [{selector: s, secretName: signed}]}";
     resources += &domain("origin.test", back, networks);
-    resources += &domain(SIGNED, back, &format!("{networks}, {key}"));
+    resources += &domain(SIGNED_DOMAIN, back, &format!("{networks}, {key}"));
     for next_hop in next_hops {
         resources += &domain(&next_hop.server.domain(), &next_hop.address, "");
     }
@@ -294,12 +295,12 @@ pub fn domain(name: &str, target: &str, outbound: &str) -> String {
 }
 
 /// Starts `postroad up` with a resolver that always answers NXDOMAIN.
-pub fn up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
-    up_with_resolver(&harness::name_server::empty(), dir, edge, resources)
+pub fn start_up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
+    start_up_with_resolver(&harness::name_server::empty(), dir, edge, resources)
 }
 
 /// Starts `postroad up` with the given resolver.
-pub fn up_with_resolver(
+pub fn start_up_with_resolver(
     resolver: &str,
     dir: &Path,
     edge: &str,

@@ -36,33 +36,35 @@ async fn first_indexes(admin: &QueueClient) -> u64 {
         .sum()
 }
 
-/// rabbit#15473, #12141, #13113, tikv#14700 with real processes and a real disk.
+/// Checks that a few long-queued messages do not pin log segments while several times the disk's
+/// capacity passes through. Covers the bugs rabbit#15473, #12141, #13113 and tikv#14700 with real
+/// processes and a real disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
-    // Each segment of the log holds about one parked message.
-    let one_of = size(25, 10_000);
+async fn deferred_mail_does_not_pin_log_segments() {
+    // One in this many messages stays queued, so that each log segment holds about one of them.
+    let deferred_one_in = size(25, 10_000);
     let (disk, segment) = size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
     // At full size, 50 messages stay queued across 310 segments, which would be 3.2 GB if each
     // pinned its segment.
     let (count, message_bytes) = size((5_000, 45_000), (500_000, 40_000));
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
-    let parks = Sink::with(
+    let deferring_sink = Sink::start_with_verdicts(
         Box::new(move |_| match gate.load(Ordering::SeqCst) {
             true => Verdict::Accept,
             false => Verdict::Defer,
         }),
         Duration::ZERO,
     );
-    let (sink, parks) = (Sink::start().await.unwrap(), parks.await.unwrap());
-    let mut spec = Spec::full(&[("d0.test", sink.port), ("parked.test", parks.port)]);
+    let (sink, deferring_sink) = (Sink::start().await.unwrap(), deferring_sink.await.unwrap());
+    let mut spec = Spec::full(&[("d0.test", sink.port), ("parked.test", deferring_sink.port)]);
     for node in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with(node, &["--disk-bytes", disk, "--segment-bytes", segment]);
+        spec = spec.with_args(node, &["--disk-bytes", disk, "--segment-bytes", segment]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut domains = vec!["d0.test"; one_of - 1];
+    let mut domains = vec!["d0.test"; deferred_one_in - 1];
     domains.push("parked.test");
     let load = Load {
         size_range: (message_bytes - 2_000, message_bytes),
@@ -74,7 +76,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     let mut most = BTreeMap::<u64, u64>::new();
     let mut limit = 0;
     let mut next_report = Duration::ZERO;
-    while client.ledger.acked() < count {
+    while client.attempt_log.acked() < count {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
         for (node, disk) in disks(&admin).await {
@@ -88,7 +90,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
             println!(
                 "{:.0?}: {} messages, {:?}",
                 begun.elapsed(),
-                client.ledger.acked(),
+                client.attempt_log.acked(),
                 disks(&admin).await.values().next()
             );
         }
@@ -104,19 +106,20 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
         most.values()
             .map(|used| used / 1_000_000)
             .collect::<Vec<_>>(),
-        client.ledger.refusals(),
+        client.attempt_log.refusals(),
         first_indexes(&admin).await,
     );
     assert!(passed > 3 * limit, "several times the disk");
-    // Each entry holds at most 64 messages, on three nodes.
+    // Check that the logs were truncated. The expected index sum assumes at most 64 messages per
+    // log entry, on three nodes.
     assert!(
         first_indexes(&admin).await > 3 * count / 64 / 2,
         "the logs are truncated"
     );
-    let parked = count / one_of as u64;
+    let parked = count / deferred_one_in as u64;
     assert!(cluster.queued(&admin).await.unwrap() >= parked);
 
-    // All queued messages are still intact.
+    // Let the next hop accept the deferred messages, to check that all of them are still intact.
     open.store(true, Ordering::SeqCst);
     let filter = ItemFilter::default();
     let drain = Instant::now();
@@ -126,7 +129,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
             let of: Vec<_> = items.iter().filter_map(|i| i.item.clone()).collect();
             let _ = admin
                 .admin()
-                .act(
+                .apply_action(
                     AdminAction::Retry,
                     of,
                     "test",
@@ -136,8 +139,8 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let tally = judge(&client, &[&sink, &parks], &[]);
+    let tally = check_delivery(&client, &[&sink, &deferring_sink], &[]);
     println!("{tally}");
     tally.assert_ok();
-    assert_eq!(parks.count() as u64, parked);
+    assert_eq!(deferring_sink.count() as u64, parked);
 }

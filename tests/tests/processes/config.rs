@@ -116,7 +116,7 @@ fn spec() -> Spec {
 async fn applied_config_reaches_all_nodes_and_survives_restart() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec()).await.unwrap();
-    let (files, edges) = (cluster.files(), cluster.edges.clone());
+    let (files, edges) = (cluster.resources_dir(), cluster.edges.clone());
     let dir = files.to_str().unwrap().to_owned();
     let refused = send(edges[0], "a@b.test", "x@shop.test", "").await;
     assert!(refused.starts_with("550 5.7.1"), "{refused}");
@@ -177,7 +177,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
         cluster.spawn(&name).unwrap();
     }
     cluster.spawn("edge-1").unwrap();
-    cluster.ready("edge-1").await.unwrap();
+    cluster.wait_until_ready("edge-1").await.unwrap();
     let reply = send(edges[0], "a@b.test", "x@shop.test", &message(9, "a@b.test")).await;
     assert!(reply.starts_with("250"), "{reply}");
     wait_for_message(&sink, 9).await;
@@ -210,17 +210,17 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_key_signs_at_delivery_nodes_and_reaches_no_other() {
+async fn sealed_dkim_key_reaches_only_delivery_nodes() {
     let sink = Sink::start().await.unwrap();
     let seal = tempfile::tempdir().unwrap();
     std::fs::write(seal.path().join("1"), [7; 32]).unwrap();
     let seal_dir = seal.path().to_str().unwrap().to_owned();
     let mut spec = spec();
     for delivery in ["delivery-1", "delivery-2"] {
-        spec = spec.with(delivery, &["--seal", &seal_dir]);
+        spec = spec.with_args(delivery, &["--seal", &seal_dir]);
     }
     let cluster = Cluster::start(spec).await.unwrap();
-    let files = cluster.files();
+    let files = cluster.resources_dir();
     let dir = files.to_str().unwrap().to_owned();
     let secret = files.join("secrets/key");
     std::fs::create_dir_all(&secret).unwrap();

@@ -19,7 +19,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// More messages than these disks hold.
-const ENDLESS: u64 = 1_000_000;
+const UNREACHABLE_COUNT: u64 = 1_000_000;
 /// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a
 /// memtable.
 const RECIPIENTS: usize = 400;
@@ -36,7 +36,7 @@ fn on_small_disks(sink: &Sink, mebibytes: [u64; 3]) -> (Spec, [SmallDisk; 3], Te
         let disk = SmallDisk::mount(dir.path(), &name, size).unwrap();
         let allowed = format!("{}MiB", size - 16);
         let args = ["--disk-bytes", &allowed, "--segment-bytes", "2MiB"];
-        spec = spec.clone().with(&name, &args);
+        spec = spec.clone().with_args(&name, &args);
         spec.data.insert(name, disk.path().join("data"));
         disk
     });
@@ -84,7 +84,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     // Send slowly enough to observe the disks filling.
     let slow = Load {
         pause: Duration::from_millis(80),
-        ..load(ENDLESS)
+        ..load(UNREACHABLE_COUNT)
     };
     let mut client = Client::start(&cluster.edges, slow);
 
@@ -92,11 +92,11 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     let begun = Instant::now();
     while full_nodes(&admin).await != [3] {
         cluster.check_all_running().unwrap();
-        assert_eq!(client.ledger.refusals(), BTreeMap::new());
+        assert_eq!(client.attempt_log.refusals(), BTreeMap::new());
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let one_full = client.ledger.acked();
+    let one_full = client.attempt_log.acked();
     println!(
         "one full after {one_full} messages: {:?}",
         disks(&admin).await
@@ -106,23 +106,23 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         .await
         .unwrap();
     assert_eq!(
-        client.ledger.refusals(),
+        client.attempt_log.refusals(),
         BTreeMap::new(),
         "one full disk is nobody's trouble"
     );
 
     // With two replicas full, clients get temporary rejections.
-    while client.ledger.refusals().is_empty() {
+    while client.attempt_log.refusals().is_empty() {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     client.stop().await;
-    let refusals = client.ledger.refusals();
+    let refusals = client.attempt_log.refusals();
     println!(
         "refused after {} messages: {:?}, {refusals:?}",
-        client.ledger.acked(),
+        client.attempt_log.acked(),
         disks(&admin).await
     );
     // A full node that waits too long for space reopens its store, and reports no status meanwhile.
@@ -136,7 +136,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         "{refusals:?}"
     );
 
-    // Settles still commit, and free space.
+    // Start the delivery nodes. Their results must still commit on the full queue and free space.
     let drain = Instant::now();
     for name in cluster.names("delivery-") {
         cluster.spawn(&name).unwrap();
@@ -150,13 +150,13 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         drain.elapsed(),
         disks(&admin).await
     );
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     tally.assert_ok();
     let mut after = Client::start(
         &cluster.edges,
         Load {
-            first: 2 * ENDLESS,
+            first_id: 2 * UNREACHABLE_COUNT,
             ..load(200)
         },
     );
@@ -166,11 +166,12 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&after, &[&sink], &[]);
+    let tally = check_delivery(&after, &[&sink], &[]);
     tally.assert_ok();
     assert_eq!(tally.acked, 200);
-    // The third node has the smallest disk. It is sent nothing that the others can commit without
-    // it, including settles, so it stays full until replaced (`docs/operation.md`, Disks).
+    // Wait until only node 3, which has the smallest disk, is full. It is sent nothing that the
+    // other nodes can commit without it, including delivery results, so it stays full until
+    // replaced (`docs/operation.md`, Disks).
     while full_nodes(&admin).await.iter().any(|id| *id != 3) {
         cluster.check_all_running().unwrap();
         assert!(drain.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
@@ -196,14 +197,14 @@ async fn externally_filled_disks_recover_without_loss() {
     let steady = Load {
         size_range: (2_000, 20_000),
         pause: Duration::from_millis(20),
-        ..load(ENDLESS)
+        ..load(UNREACHABLE_COUNT)
     };
     let mut client = Client::start(&cluster.edges, steady);
-    // Longer than a state flush plus the five-second reopen delay. At full size, also longer than
-    // the hung-disk timeout.
+    // Keep the disks full for longer than a state flush plus the five-second reopen delay. At full
+    // size, also longer than the hung-disk timeout.
     let held = size(Duration::from_secs(8), Duration::from_secs(45));
     for filled in [&disks[..1], &disks[..]] {
-        let before = client.ledger.acked();
+        let before = client.attempt_log.acked();
         client
             .wait_for_acks(before + 200, WAIT_TIMEOUT)
             .await
@@ -212,22 +213,22 @@ async fn externally_filled_disks_recover_without_loss() {
         let begun = Instant::now();
         tokio::time::sleep(held).await;
         cluster.check_all_running().unwrap();
-        let meanwhile = client.ledger.acked();
+        let meanwhile = client.attempt_log.acked();
         for file in others {
             std::fs::remove_file(file).unwrap();
         }
         let back = Instant::now();
         client
-            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!(
             "{} of 3 disks full for {held:.0?}: nobody got 250 for {:.1?}; {meanwhile} messages before space returned, 200 more {:.1?} \
              after; refusals so far {:?}",
             filled.len(),
-            client.ledger.longest_ack_gap(begun, Instant::now()),
+            client.attempt_log.longest_ack_gap(begun, Instant::now()),
             back.elapsed(),
-            client.ledger.refusals()
+            client.attempt_log.refusals()
         );
     }
     client.stop().await;
@@ -235,7 +236,7 @@ async fn externally_filled_disks_recover_without_loss() {
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     tally.assert_ok();
     cluster.check_all_running().unwrap();
@@ -276,11 +277,11 @@ async fn send_to_many(port: u16, domain: &str) -> bool {
 /// background threads write there. On a shared disk, any writer could hit the limit first.
 async fn move_tables(cluster: &mut Cluster, node: &str, to: &Path) {
     cluster.terminate(node, WAIT_TIMEOUT).await.unwrap();
-    let tables = cluster.data(node).join("meta/keyspaces");
+    let tables = cluster.data_dir(node).join("meta/keyspaces");
     run(Command::new("mv").arg(&tables).arg(to)).unwrap();
     std::os::unix::fs::symlink(to, tables).unwrap();
     cluster.spawn(node).unwrap();
-    cluster.ready(node).await.unwrap();
+    cluster.wait_until_ready(node).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -317,7 +318,7 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     let log = cluster.full_log(node).unwrap();
     assert!(log.contains("has no space left (Worker #"), "{log}");
     std::fs::remove_file(filler).unwrap();
-    cluster.ready(node).await.unwrap();
+    cluster.wait_until_ready(node).await.unwrap();
     let admin = cluster.admin().unwrap();
     let begun = Instant::now();
     while cluster.queued(&admin).await.unwrap_or(0) < accepted {
@@ -330,7 +331,8 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    // The disk is full again, but the write fails because the directories are immutable.
+    // Fill the disk again, but also make the directories immutable. The write then fails for a
+    // reason other than space, and the node must stop.
     let immutable = [
         "-ignore_readdir_race",
         "-type",
@@ -350,7 +352,7 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
         send_to_many(edge, &domain).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    assert!(!process.end(WAIT_TIMEOUT).await.unwrap().success());
+    assert!(!process.wait_for_exit(WAIT_TIMEOUT).await.unwrap().success());
     let log = cluster.full_log(node).unwrap();
     assert!(log.contains("the metadata store failed (Worker #"), "{log}");
 }

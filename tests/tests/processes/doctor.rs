@@ -94,10 +94,10 @@ fn the_printed_records_set_up_a_new_domain() {
             .iter()
             .filter(|line| line.contains(&format!(".{zone}. IN ")));
         let text: String = lines.map(|line| format!("{line}\n")).collect();
-        knot.zone(zone, &format!("{NS}{text}"));
+        knot.replace_zone(zone, &format!("{NS}{text}"));
     }
 
-    // The addresses now come from the relay's host name.
+    // Without `--address`, the doctor takes the addresses from the relay's host name.
     let (code, json, error) = doctor("bücher.example -o json", Some(files.path()));
     let expected = "SPF Pass, DKIM Pass, DMARC Pass, MX Pass, MX Pass, MTA-STS Warn, EHLO Pass, PTR Pass, PTR Pass";
     assert_eq!(
@@ -163,7 +163,7 @@ fn dns_failure_and_usage_error_have_distinct_exit_codes() {
     }
 }
 
-/// The message is unsigned, so no name server is asked.
+/// Tests `postroad doctor --message`. The message is unsigned, so the test needs no name server.
 #[test]
 fn a_message_is_checked_and_only_failures_change_the_exit_code() {
     let dir = tempfile::tempdir().unwrap();

@@ -21,7 +21,7 @@ fn spec(sink: &Sink) -> Spec {
 /// so nothing may be duplicated or delayed beyond the lease session TTL.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
-    let sink = Sink::stalling("delivery-1.chaos.test").await.unwrap();
+    let sink = Sink::start_stalling("delivery-1.chaos.test").await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
@@ -29,7 +29,8 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     let mut client = Client::start(&cluster.edges, Load::new(count, &DOMAINS));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let begun = Instant::now();
-    // By then the other node's mail is delivered, and this node's is stalled.
+    // Wait three seconds, until the other delivery node's mail is delivered and that of
+    // `delivery-1` is stalled.
     let rest = loop {
         let (stalled, through) = (sink.stalled(), sink.count());
         if stalled > 0 && begun.elapsed() > Duration::from_secs(3) {
@@ -44,7 +45,7 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     let copies = sink.copies();
     let last = copies.values().flatten().map(|copy| copy.at).max();
     let took = last.map(|at| at.saturating_duration_since(killed));
@@ -87,19 +88,19 @@ async fn paused_and_resumed_leader_loses_no_mail() {
     cluster.process(&victim).unwrap().resume().unwrap();
     let woke = Instant::now();
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    cluster.ready(&victim).await.unwrap();
+    cluster.wait_until_ready(&victim).await.unwrap();
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
         "{victim} stopped for {asleep:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}; after it went on nobody for {:.2?}",
-        client.ledger.longest_ack_gap(at, woke),
-        client.ledger.longest_wait(at, woke),
+        client.attempt_log.longest_ack_gap(at, woke),
+        client.attempt_log.longest_wait(at, woke),
         client
-            .ledger
+            .attempt_log
             .longest_ack_gap(woke, woke + Duration::from_secs(10)),
     );
     tally.assert_ok();
@@ -135,20 +136,20 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     drop(cut);
     let healed = Instant::now();
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    cluster.ready(&victim).await.unwrap();
+    cluster.wait_until_ready(&victim).await.unwrap();
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
         "{victim} cut off for {apart:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}",
-        client.ledger.longest_ack_gap(at, healed),
-        client.ledger.longest_wait(at, healed),
+        client.attempt_log.longest_ack_gap(at, healed),
+        client.attempt_log.longest_wait(at, healed),
     );
     tally.assert_ok();
-    let silence = client.ledger.longest_ack_gap(at, healed);
+    let silence = client.attempt_log.longest_ack_gap(at, healed);
     assert!(
         silence > Duration::from_millis(300),
         "the cut cut nothing: {silence:?}"
@@ -179,15 +180,15 @@ async fn all_queue_processes_killed_again_and_again_lose_nothing() {
         }
     }
     for name in &queues {
-        cluster.ready(name).await.unwrap();
+        cluster.wait_until_ready(name).await.unwrap();
     }
-    let acked = client.ledger.acked();
+    let acked = client.attempt_log.acked();
     client.stop().await;
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{rounds} times all killed: {tally}");
     tally.assert_ok();
     assert!(acked > 0, "something got through between two kills");

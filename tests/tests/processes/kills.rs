@@ -28,7 +28,7 @@ fn spec(sink: &Sink) -> Spec {
 async fn acknowledged_mail_survives_kill_of_any_node() {
     // Delay the next hop's 250, so that a delivery node can die while waiting for it.
     let reply_delay = Duration::from_millis(20);
-    let sink = Sink::with(Box::new(|_| Verdict::Accept), reply_delay)
+    let sink = Sink::start_with_verdicts(Box::new(|_| Verdict::Accept), reply_delay)
         .await
         .unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
@@ -62,7 +62,10 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
             "queue" => cluster.busiest_leader(&admin).await.unwrap(),
             other => other.to_owned(),
         };
-        assert!(client.ledger.acked() < count, "there is mail under way");
+        assert!(
+            client.attempt_log.acked() < count,
+            "there is mail under way"
+        );
         cluster.kill(&victim).unwrap();
         let at = Instant::now();
         gaps.push((victim.clone(), at));
@@ -72,33 +75,38 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
         cluster.spawn(&victim).unwrap();
-        cluster.ready(&victim).await.unwrap();
+        cluster.wait_until_ready(&victim).await.unwrap();
     }
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let acked = begun.elapsed();
-    let unsure = cluster
+    let manually_retried = cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &killed);
+    let tally = check_delivery(&client, &[&sink], &killed);
     println!("{tally}");
     println!(
-        "all 250s after {acked:.1?}, empty after {:.1?}; {unsure} items retried by hand: their connection was cut after the \
+        "all 250s after {acked:.1?}, empty after {:.1?}; {manually_retried} items retried by hand: their connection was cut after the \
          final dot",
         begun.elapsed()
     );
     for (victim, at) in gaps {
         println!(
             "{victim} killed: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
-            client.ledger.longest_ack_gap(at, at + OBSERVATION_WINDOW),
-            client.ledger.longest_wait(at, at + OBSERVATION_WINDOW)
+            client
+                .attempt_log
+                .longest_ack_gap(at, at + OBSERVATION_WINDOW),
+            client.attempt_log.longest_wait(at, at + OBSERVATION_WINDOW)
         );
     }
     tally.assert_ok();
     assert_eq!(tally.acked as u64, count);
-    // Any more would be mail that waits half an hour although no delivery node died while sending
-    // it.
-    assert!(unsure <= killed.len() * IN_DOUBT_MAX, "{unsure} items");
+    // Only a killed delivery node's in-flight transactions may need a manual retry. Any more would
+    // be mail that waits half an hour without cause.
+    assert!(
+        manually_retried <= killed.len() * IN_DOUBT_MAX,
+        "{manually_retried} items"
+    );
     assert_eq!(
         sink.unidentified(),
         Vec::<String>::new(),
@@ -135,7 +143,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
             cluster.spawn(name).unwrap();
         }
         for name in &queues {
-            cluster.ready(name).await.unwrap();
+            cluster.wait_until_ready(name).await.unwrap();
         }
         gaps.push((at, at.elapsed()));
     }
@@ -145,7 +153,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
         "all 250s after {acked:.1?}, empty after {:.1?}",
@@ -155,7 +163,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
         println!(
             "all killed: ready again after {ready:.2?}, nobody got 250 for {:.2?}",
             client
-                .ledger
+                .attempt_log
                 .longest_ack_gap(at, at + ready + OBSERVATION_WINDOW)
         );
     }
@@ -169,12 +177,15 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     cluster.kill("queue-2").unwrap();
-    let data = cluster.data("queue-2");
+    let data = cluster.data_dir("queue-2");
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::create_dir(&data).unwrap();
     cluster.spawn("queue-2").unwrap();
     let process = cluster.process("queue-2").unwrap();
-    let status = process.end(Duration::from_secs(30)).await.unwrap();
+    let status = process
+        .wait_for_exit(Duration::from_secs(30))
+        .await
+        .unwrap();
     let log = process.log_tail();
     assert!(!status.success(), "{status}");
     let last = log.lines().last().unwrap_or_default();
@@ -185,10 +196,13 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
     // The node keeps refusing to start, and the others run without it.
     cluster.spawn("queue-2").unwrap();
     let process = cluster.process("queue-2").unwrap();
-    let status = process.end(Duration::from_secs(30)).await.unwrap();
+    let status = process
+        .wait_for_exit(Duration::from_secs(30))
+        .await
+        .unwrap();
     assert!(!status.success(), "{status}");
     for name in ["queue-1", "queue-3"] {
-        cluster.ready(name).await.unwrap();
+        cluster.wait_until_ready(name).await.unwrap();
     }
 }
 
@@ -221,20 +235,22 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
             .unwrap();
         gaps.push((name, at, at.elapsed()));
         cluster.spawn(name).unwrap();
-        cluster.ready(name).await.unwrap();
+        cluster.wait_until_ready(name).await.unwrap();
     }
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    let unsure = cluster
+    let manually_retried = cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let tally = judge(&client, &[&sink], &[]);
+    let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     for (name, at, left) in gaps {
         println!(
             "{name} left in {left:.2?}: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
-            client.ledger.longest_ack_gap(at, at + OBSERVATION_WINDOW),
-            client.ledger.longest_wait(at, at + OBSERVATION_WINDOW)
+            client
+                .attempt_log
+                .longest_ack_gap(at, at + OBSERVATION_WINDOW),
+            client.attempt_log.longest_wait(at, at + OBSERVATION_WINDOW)
         );
     }
     tally.assert_ok();
@@ -244,7 +260,7 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
             tally.unknown,
             tally.resent,
             tally.redelivered,
-            unsure
+            manually_retried
         ),
         (count, 0, 0, 0, 0),
         "an orderly end leaves no doubt about any message: {tally}"

@@ -13,10 +13,11 @@ fn declare(cluster: &Cluster, port: u16, recipients: u32) {
          apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
          spec: {{egress: {{smartHost: {{host: 127.0.0.1, port: {port}, tls: Opportunistic, limits: {{recipientsPerDay: {recipients}}}}}}}}}\n"
     );
-    std::fs::write(cluster.files().join("all.yaml"), text).unwrap();
+    std::fs::write(cluster.resources_dir().join("all.yaml"), text).unwrap();
 }
 
-/// Waits until the queue holds exactly this many messages and names the limit as a reason.
+/// Waits until the queue holds exactly `messages` messages and, if there are any, lists the daily
+/// recipient limit as their reason for waiting.
 async fn wait_for_queued(cluster: &Cluster, messages: u64) {
     let (admin, until) = (cluster.admin().unwrap(), Instant::now() + WAIT_TIMEOUT);
     loop {
@@ -56,10 +57,10 @@ async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
             cluster.spawn(&name).unwrap();
         }
         for name in cluster.names("") {
-            cluster.ready(&name).await.unwrap();
+            cluster.wait_until_ready(&name).await.unwrap();
         }
         let load = Load {
-            first,
+            first_id: first,
             ..Load::new(count, &["a.test", "b.test"])
         };
         Client::start(&cluster.edges, load)
@@ -84,12 +85,13 @@ async fn two_edges_share_the_hourly_limit_of_a_network() {
     let mut cluster = Cluster::prepare(spec).unwrap();
     let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
                 spec: {domain: shop.test, outbound: {networks: [127.0.0.0/8], limits: {messagesPerHour: 6}}}\n";
-    std::fs::write(cluster.files().join("all.yaml"), text).unwrap();
+    std::fs::write(cluster.resources_dir().join("all.yaml"), text).unwrap();
     for name in ["queue-1", "edge-1", "edge-2"] {
         cluster.spawn(name).unwrap();
-        cluster.ready(name).await.unwrap();
+        cluster.wait_until_ready(name).await.unwrap();
     }
-    // Edges learn the number of edges every five seconds.
+    // Wait until each edge knows that there are two edges and takes half of the limit. Edges
+    // refresh that count every five seconds.
     tokio::time::sleep(Duration::from_secs(8)).await;
     for port in &cluster.edges {
         let server = format!("127.0.0.1:{port}");

@@ -26,9 +26,9 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
     let (count, bytes) = size((1_000, 20 << 20), (10_000, 50 << 20));
     let begun = Instant::now();
     let big = Load {
-        first: 1_000_000,
+        first_id: 1_000_000,
         connections: 1,
-        // The limit of 50 MiB counts the trace field too.
+        // Leave room for the `Received` header field, which counts towards the 50 MiB limit.
         size_range: (bytes - 4096, bytes - 4096),
         ..Load::new(1, &["big.test"])
     };
@@ -48,7 +48,7 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
         begun.elapsed()
     );
     for client in [&small, &big] {
-        let tally = judge(client, &[&sink], &[]);
+        let tally = check_delivery(client, &[&sink], &[]);
         println!("{tally}");
         tally.assert_ok();
         assert_eq!(tally.acked as u64, client.load.count);
@@ -82,7 +82,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
     };
     let mut dead = Client::start(&cluster.edges, dead);
     let live = Load {
-        first: 1_000_000,
+        first_id: 1_000_000,
         connections: 1,
         pause: Duration::from_millis(100),
         ..Load::new(40, &["live.test"])
@@ -103,11 +103,11 @@ async fn a_dead_destination_does_not_hold_up_another() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut times: Vec<Duration> = live
-        .ledger
+        .attempt_log
         .attempts()
         .iter()
         .map(|(id, attempts)| {
-            let begun = attempts[0].begun;
+            let begun = attempts[0].started;
             let at = sink
                 .first_accepted_at(*id)
                 .expect("it arrives all the same");
@@ -124,12 +124,14 @@ async fn a_dead_destination_does_not_hold_up_another() {
         println!("{name}: VmHWM {:.0} MiB", mebibytes(peak));
         assert!(peak < MEMORY_MAX, "{name} had {peak} octets at once");
     }
-    // The goal is one second for each on a quiet machine; this one may run other tests.
+    // The target latency is one second per message on an idle machine. The bounds are looser,
+    // because other tests may be running.
     assert!(times[times.len() / 2] < Duration::from_secs(1), "{times:?}");
     assert!(times[times.len() - 1] < Duration::from_secs(5), "{times:?}");
 }
 
-/// Nothing else happens in the cluster: only time makes the item due.
+/// Checks that deferred mail is retried when it is due, even though no other activity wakes the
+/// cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
     let seen = parking_lot::Mutex::new(std::collections::BTreeSet::new());
@@ -137,7 +139,9 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
         true => Verdict::Defer,
         false => Verdict::Accept,
     };
-    let sink = Sink::with(Box::new(once), Duration::ZERO).await.unwrap();
+    let sink = Sink::start_with_verdicts(Box::new(once), Duration::ZERO)
+        .await
+        .unwrap();
     let mut cluster = Cluster::start(Spec::full(&[("d0.test", sink.port)]))
         .await
         .unwrap();

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use harness::process::node::program;
 
 /// Environment variable that skips tests whose requirements this machine lacks.
-const SKIP: &str = "POSTROAD_SKIP_INTEROP";
+const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 /// Script prelude for the sandbox, which has loopback networking only, no other processes and a
 /// private `/etc`.
 const PRELUDE: &str = r#"
@@ -27,7 +27,7 @@ until_up_is_ready() { until_it_answers grep '^postroad accepts' lines; }
 "#;
 
 /// Returns the shell blocks in a section of a page.
-fn blocks(page: &str, section: &str) -> Vec<String> {
+fn shell_blocks(page: &str, section: &str) -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = fs::read_to_string(root.join(page)).unwrap();
     let heading = format!("\n## {section}\n");
@@ -43,8 +43,8 @@ fn blocks(page: &str, section: &str) -> Vec<String> {
 fn run(lines: &str) -> String {
     if !rustix::process::geteuid().is_root() {
         assert!(
-            std::env::var_os(SKIP).is_some(),
-            "this test needs root; {SKIP}=1 leaves it out"
+            std::env::var_os(SKIP_ENV_VAR).is_some(),
+            "this test needs root; {SKIP_ENV_VAR}=1 leaves it out"
         );
         eprintln!("skipped: needs root");
         return String::new();
@@ -100,7 +100,7 @@ fn run(lines: &str) -> String {
 
 #[test]
 fn the_readme_catches_a_message() {
-    let [start, send, _] = &blocks("README.md", "Run it")[..] else {
+    let [start, send, _] = &shell_blocks("README.md", "Run it")[..] else {
         panic!("dev, send and up");
     };
     let log = run(&format!(
@@ -113,10 +113,10 @@ fn the_readme_catches_a_message() {
 
 #[test]
 fn the_readme_runs_a_relay_and_sends_through_it() {
-    let [_, send, start] = &blocks("README.md", "Run it")[..] else {
+    let [_, send, start] = &shell_blocks("README.md", "Run it")[..] else {
         panic!("dev, send and up");
     };
-    let retry = blocks("docs/queue-commands.md", "`retry`").concat();
+    let retry = shell_blocks("docs/queue-commands.md", "`retry`").concat();
     // A delivery that starts before the next hop listens is retried only after a minute.
     let send = format!(
         "smtp-sink -u nobody >/dev/null -c 127.0.0.1:2526 10 &\n\
@@ -155,7 +155,7 @@ fn with_generated_password(commands: &str) -> String {
 #[test]
 fn password_client_relays_through_oauth_only_provider() {
     let page = "docs/relay-through-a-provider.md";
-    let [provider, start, send] = &blocks(page, "Try it")[..] else {
+    let [provider, start, send] = &shell_blocks(page, "Try it")[..] else {
         panic!("three terminals");
     };
     // The provider prints the mail that it accepts.
@@ -171,7 +171,7 @@ fn password_client_relays_through_oauth_only_provider() {
 
 #[test]
 fn a_cluster_of_processes_starts_as_the_manual_says() {
-    let processes = blocks("docs/machines.md", "Three machines").concat();
+    let processes = shell_blocks("docs/machines.md", "Three machines").concat();
     let processes = processes.replace(
         "\npostroad status",
         "\nuntil_it_answers postroad status\npostroad status",
@@ -184,13 +184,13 @@ fn a_cluster_of_processes_starts_as_the_manual_says() {
 
 #[test]
 fn the_command_of_the_systemd_unit_starts_a_relay() {
-    let service = blocks("docs/machines.md", "One machine").concat();
+    let service = shell_blocks("docs/machines.md", "One machine").concat();
     let unit = include_str!("../../../crates/postroad/debian/postroad.service");
     let start = unit
         .lines()
         .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/"))
         .expect("the unit starts a program");
-    // Only /etc is private to the test.
+    // Use a local data directory, because only `/etc` is private to the test sandbox.
     let start = start.replace("/var/lib/postroad", "data");
     assert!(start.ends_with("--data data"), "{start}");
     let settings = include_str!("../../../crates/postroad/debian/default");
@@ -205,15 +205,15 @@ fn the_command_of_the_systemd_unit_starts_a_relay() {
 #[test]
 fn keys_accounts_and_certificates_are_made_as_the_manual_says() {
     let page = "docs/dkim-keys.md";
-    let keys = blocks(page, "Make one").remove(0);
-    let records = blocks(page, "Its DNS record").concat();
-    let seal = blocks(page, "How keys travel").concat();
+    let keys = shell_blocks(page, "Make one").remove(0);
+    let records = shell_blocks(page, "Its DNS record").concat();
+    let seal = shell_blocks(page, "How keys travel").concat();
     let domain = first_block(page, "yaml\n");
     let account = first_block("docs/send-from-your-application.md", "").replace("DIR", "files");
-    let trust = blocks("docs/tls.md", "Next hops").concat();
+    let trust = shell_blocks("docs/tls.md", "Next hops").concat();
     let trust = trust.trim_end();
-    let upgrade = blocks("docs/upgrade.md", "The stored format").concat();
-    let release = blocks("docs/uninstall.md", "Mail that expires").concat();
+    let upgrade = shell_blocks("docs/upgrade.md", "The stored format").concat();
+    let release = shell_blocks("docs/uninstall.md", "Mail that expires").concat();
     // The first relay is the next hop whose certificate the second one trusts.
     run(&format!(
         r#"{keys}{seal}

@@ -26,7 +26,7 @@ fn spec(sink: &Sink) -> Spec {
 }
 
 /// Waits until the membership satisfies `done`. On timeout, panics with the last response.
-async fn until(
+async fn wait_for_members(
     admin: &QueueClient,
     what: &str,
     done: impl Fn(&MembersResponse) -> bool,
@@ -82,7 +82,7 @@ fn is_balanced(members: &MembersResponse) -> bool {
     spread(|(replicas, _)| *replicas) <= 1 && spread(|(_, leads)| *leads) <= 1
 }
 
-fn add(node: u64, peer: String) -> AddNodeRequest {
+fn add_node_request(node: u64, peer: String) -> AddNodeRequest {
     AddNodeRequest {
         node,
         peer_address: peer,
@@ -112,7 +112,7 @@ async fn start_undelivered_load(cluster: &mut Cluster) -> Client {
 
 /// Checks that mail is still accepted, then stops the client and waits for the queue to drain.
 async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut Client) {
-    let acked = client.ledger.acked();
+    let acked = client.attempt_log.acked();
     client
         .wait_for_acks(acked + PROGRESS_MESSAGES, WAIT_TIMEOUT)
         .await
@@ -127,14 +127,14 @@ async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &m
 /// Checks that invalid requests are rejected with advice, and that a node can join and leave,
 /// whether or not its replicas have arrived.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
+async fn node_joins_and_leaves_under_load_without_loss() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let mut client = load(size(600, 4_000), &cluster).await;
     let three = [1, 2, 3];
-    until(&admin, "three nodes, evenly", |m| {
+    wait_for_members(&admin, "three nodes, evenly", |m| {
         is_converged(m, &three) && is_balanced(m)
     })
     .await;
@@ -146,32 +146,40 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     );
     let refused = admin
         .admin()
-        .add_node(add(0, "127.0.0.1:1".into()))
+        .add_node(add_node_request(0, "127.0.0.1:1".into()))
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("out of range"), "{refused}");
 
     let peer = cluster.spawn_joining_node(4).unwrap();
-    admin.admin().add_node(add(4, peer.clone())).await.unwrap();
-    admin.admin().add_node(add(4, peer)).await.unwrap();
+    admin
+        .admin()
+        .add_node(add_node_request(4, peer.clone()))
+        .await
+        .unwrap();
+    admin
+        .admin()
+        .add_node(add_node_request(4, peer))
+        .await
+        .unwrap();
     let ready = |m: &MembersResponse| m.nodes.iter().any(|n| n.node == 4 && n.state == "Ready");
-    until(&admin, "node 4 takes part", ready).await;
-    cluster.ready("queue-4").await.unwrap();
-    until(&admin, "node 4 is given replicas", |m| {
+    wait_for_members(&admin, "node 4 takes part", ready).await;
+    cluster.wait_until_ready("queue-4").await.unwrap();
+    wait_for_members(&admin, "node 4 is given replicas", |m| {
         m.nodes.iter().any(|n| n.node == 4 && n.groups > 0)
     })
     .await;
 
     admin.admin().remove_node(4).await.unwrap();
     admin.admin().remove_node(4).await.unwrap();
-    until(&admin, "node 4 is gone", |m| {
+    wait_for_members(&admin, "node 4 is gone", |m| {
         nodes(m) == three && is_converged(m, &three)
     })
     .await;
     let status = cluster
         .process("queue-4")
         .unwrap()
-        .end(Duration::from_secs(30))
+        .wait_for_exit(Duration::from_secs(30))
         .await
         .unwrap();
     assert!(!status.success());
@@ -179,13 +187,13 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     assert!(log.contains("node 4 was removed from the cluster"), "{log}");
     let refused = admin
         .admin()
-        .add_node(add(4, "127.0.0.1:1".into()))
+        .add_node(add_node_request(4, "127.0.0.1:1".into()))
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("above 4"), "{refused}");
 
     admin.admin().move_leaders(1).await.unwrap();
-    until(&admin, "node 1 leads nothing", |m| {
+    wait_for_members(&admin, "node 1 leads nothing", |m| {
         m.groups
             .iter()
             .all(|group| ![0, 1].contains(&group.leader_node))
@@ -197,7 +205,7 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
         .unwrap();
-    judge(&client, &[&sink], &[]).assert_ok();
+    check_delivery(&client, &[&sink], &[]).assert_ok();
 }
 
 /// A node that has lost its disk cannot rejoin under its old ID.
@@ -208,11 +216,14 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
-    until(&admin, "three nodes", |m| is_converged(m, &[1, 2, 3])).await;
+    wait_for_members(&admin, "three nodes", |m| is_converged(m, &[1, 2, 3])).await;
     cluster.kill("queue-3").unwrap();
     cluster.restart_with_empty_disk(3).unwrap();
     let process = cluster.process("queue-3").unwrap();
-    let status = process.end(Duration::from_secs(30)).await.unwrap();
+    let status = process
+        .wait_for_exit(Duration::from_secs(30))
+        .await
+        .unwrap();
     let log = process.log_tail();
     assert!(!status.success(), "{status}");
     assert!(
@@ -224,7 +235,7 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
 /// The full cycle: nodes join, replicas and leaders rebalance, a lost disk is replaced, and nodes
 /// leave.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_become_more_and_three_again_under_load() {
+async fn queue_scales_out_and_back_in_under_load() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
@@ -235,59 +246,63 @@ async fn three_nodes_become_more_and_three_again_under_load() {
         let peer = cluster.spawn_joining_node(node).unwrap();
         admin
             .admin()
-            .add_node(add(node.into(), peer))
+            .add_node(add_node_request(node.into(), peer))
             .await
             .unwrap();
         now.push(node.into());
     }
-    until(&admin, "more nodes, evenly", |m| {
+    wait_for_members(&admin, "more nodes, evenly", |m| {
         nodes(m) == now && is_converged(m, &now) && is_balanced(m)
     })
     .await;
-    // A disk is lost.
+    // Simulate a lost disk: kill node 2 and replace it with a new node.
     cluster.kill("queue-2").unwrap();
     let new = size(6, 7);
     let peer = cluster.spawn_joining_node(new).unwrap();
-    admin.admin().add_node(add(new.into(), peer)).await.unwrap();
+    admin
+        .admin()
+        .add_node(add_node_request(new.into(), peer))
+        .await
+        .unwrap();
     admin.admin().remove_node(2).await.unwrap();
     now.retain(|node| *node != 2);
     now.push(new.into());
-    until(&admin, "the lost one is replaced", |m| {
+    wait_for_members(&admin, "the lost one is replaced", |m| {
         nodes(m) == now && is_converged(m, &now) && is_balanced(m)
     })
     .await;
     // The delivery node is configured with the first three nodes, and must discover the others
     // before those leave.
     cluster.spawn("delivery-1").unwrap();
-    cluster.ready("delivery-1").await.unwrap();
+    cluster.wait_until_ready("delivery-1").await.unwrap();
     while now.len() > 3 {
         let node = now.remove(0);
         admin.admin().remove_node(node).await.unwrap();
-        until(&admin, "one goes", |m| {
+        wait_for_members(&admin, "one goes", |m| {
             nodes(m) == now && is_converged(m, &now) && is_balanced(m)
         })
         .await;
         cluster.kill(&format!("queue-{node}")).unwrap();
     }
     finish_and_drain(&mut cluster, &admin, &mut client).await;
-    judge(&client, &[&sink], &[]).assert_ok();
+    check_delivery(&client, &[&sink], &[]).assert_ok();
 }
 
 /// Raises the replication factor from 1 to 3 under load. The queue then survives the loss of a
 /// node.
 #[tokio::test(flavor = "multi_thread")]
-async fn single_copies_become_three_under_load_and_then_a_node_may_die() {
+async fn raised_replication_factor_survives_node_loss() {
     let sink = Sink::start().await.unwrap();
     let mut spec = spec(&sink);
     for queue in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with(queue, &["--replication-factor", "1"]);
+        spec = spec.with_args(queue, &["--replication-factor", "1"]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let mut client = start_undelivered_load(&mut cluster).await;
     let three = [1, 2, 3];
-    until(&admin, "single copies", |m| is_converged_with(m, &three, 1)).await;
+    wait_for_members(&admin, "single copies", |m| is_converged_with(m, &three, 1)).await;
     let refused = admin.admin().set_replication_factor(5).await.unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("need 5 nodes, and 3 can have one"), "{text}");
@@ -299,12 +314,12 @@ async fn single_copies_become_three_under_load_and_then_a_node_may_die() {
         assert!(Instant::now() < end, "{text}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    until(&admin, "three copies, evenly", |m| {
+    wait_for_members(&admin, "three copies, evenly", |m| {
         is_converged(m, &three) && is_balanced(m)
     })
     .await;
     cluster.kill("queue-2").unwrap();
     cluster.spawn("delivery-1").unwrap();
     finish_and_drain(&mut cluster, &admin, &mut client).await;
-    judge(&client, &[&sink], &[]).assert_ok();
+    check_delivery(&client, &[&sink], &[]).assert_ok();
 }

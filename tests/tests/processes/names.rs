@@ -16,11 +16,11 @@ use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Environment variable set for the test process inside the namespaces. Its value is a temporary
 /// directory.
-const INSIDE: &str = "POSTROAD_TEST_INSIDE";
+const INSIDE_ENV_VAR: &str = "POSTROAD_TEST_INSIDE";
 /// Environment variable that skips tests whose requirements this machine lacks.
-const SKIP: &str = "POSTROAD_SKIP_INTEROP";
+const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 /// Script that brings up loopback, mounts `resolv.conf` and reruns the test.
-const ENTER: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
+const ENTER_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
 /// The `resolv.conf` of a pod in the namespace `mail`.
 const RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
 /// Timeout for all waits.
@@ -39,8 +39,8 @@ fn rerun_in_namespaces(test: &str) {
     let output = possible.arg("true").output();
     if !output.as_ref().is_ok_and(|output| output.status.success()) {
         assert!(
-            std::env::var_os(SKIP).is_some(),
-            "this test needs root or user namespaces; {SKIP}=1 leaves it out: {output:?}"
+            std::env::var_os(SKIP_ENV_VAR).is_some(),
+            "this test needs root or user namespaces; {SKIP_ENV_VAR}=1 leaves it out: {output:?}"
         );
         eprintln!("skipped: no namespaces here");
         return;
@@ -50,11 +50,11 @@ fn rerun_in_namespaces(test: &str) {
     let mut again = Command::new("unshare");
     namespaces(&mut again);
     let status = again
-        .args(["sh", "-c", ENTER, "sh"])
+        .args(["sh", "-c", ENTER_SCRIPT, "sh"])
         .arg(folder.path())
         .arg(std::env::current_exe().unwrap())
         .arg(test)
-        .env(INSIDE, folder.path())
+        .env(INSIDE_ENV_VAR, folder.path())
         .env("POSTROAD_BIN", program().unwrap())
         .status()
         .unwrap();
@@ -102,18 +102,19 @@ fn relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
-    let Some(folder) = std::env::var_os(INSIDE) else {
+    let Some(folder) = std::env::var_os(INSIDE_ENV_VAR) else {
         rerun_in_namespaces("names::a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by");
         return;
     };
-    let names = FakeNameServer::at(53, |question, _| match question {
+    let names = FakeNameServer::start_on_port(53, |question, _| match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 127.0.0.1"]),
         "mx.mail.svc.cluster.local AAAA" => records(&[]),
         _ => code(ResponseCode::NXDomain),
     })
     .await;
     let sink = Sink::start().await.unwrap();
-    // `serviceRef` expands to the second form.
+    // Every name by which a pod can reach the Service `mx`. A `serviceRef` expands to the second
+    // one.
     let hosts = [
         "mx.mail.svc.cluster.local",
         "mx.mail.svc",

@@ -13,10 +13,11 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Messages that each mix of versions must accept before the next node is replaced.
-const BETWEEN_STEPS: u64 = 100;
+const MESSAGES_BETWEEN_STEPS: u64 = 100;
 
-/// Each domain belongs to a tenant of its own.
-fn tenants(port: u16) -> String {
+/// Returns RelayDomain manifests that put each test domain in its own tenant namespace and route it
+/// to `port`.
+fn tenant_domains(port: u16) -> String {
     let domain = |(n, domain)| {
         format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d, namespace: team-{n}}}\n\
@@ -26,7 +27,7 @@ fn tenants(port: u16) -> String {
     DOMAINS.iter().enumerate().map(domain).collect()
 }
 
-/// Repeats a command until it succeeds and prints these words.
+/// Repeats a `postroad` command until it succeeds and its output contains `words`.
 async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Result<()> {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -42,7 +43,7 @@ async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Re
     }
 }
 
-async fn replace(
+async fn rolling_restart(
     cluster: &mut Cluster,
     client: &Client,
     roles: [&str; 3],
@@ -51,10 +52,13 @@ async fn replace(
     for name in roles.map(|role| cluster.names(role)).concat() {
         cluster.terminate(&name, WAIT_TIMEOUT).await?;
         cluster.spawn_program(&name, program)?;
-        cluster.ready(&name).await?;
+        cluster.wait_until_ready(&name).await?;
         wait_for_output(cluster, &["status"], "").await?;
         client
-            .wait_for_acks(client.ledger.acked() + BETWEEN_STEPS, WAIT_TIMEOUT)
+            .wait_for_acks(
+                client.attempt_log.acked() + MESSAGES_BETWEEN_STEPS,
+                WAIT_TIMEOUT,
+            )
             .await?;
         cluster.check_all_running()?;
     }
@@ -73,16 +77,20 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
         ..Spec::full(&[])
     };
     let mut cluster = Cluster::prepare(spec).unwrap();
-    std::fs::write(cluster.files().join("all.yaml"), tenants(sink.port)).unwrap();
+    std::fs::write(
+        cluster.resources_dir().join("all.yaml"),
+        tenant_domains(sink.port),
+    )
+    .unwrap();
     for name in cluster.names("") {
         cluster.spawn_program(&name, &old).unwrap();
     }
-    let files = cluster.files();
+    let files = cluster.resources_dir();
     wait_for_output(&cluster, &["apply", "-f", files.to_str().unwrap()], "")
         .await
         .unwrap();
     for name in cluster.names("") {
-        cluster.ready(&name).await.unwrap();
+        cluster.wait_until_ready(&name).await.unwrap();
     }
     let begun = Instant::now();
     let load = Load {
@@ -91,20 +99,26 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     };
     let mut client = Client::start(&cluster.edges, load);
     client.wait_for_acks(1, WAIT_TIMEOUT).await.unwrap();
-    let mut attempts = client.ledger.attempts().into_values().flatten();
+    let mut attempts = client.attempt_log.attempts().into_values().flatten();
     let id = attempts.find_map(|attempt| attempt.queued_as).unwrap();
-    // These nodes keep no history.
+    // First-release nodes keep no event history, so check the delivery with `queue show`.
     wait_for_output(&cluster, &["queue", "show", &id], "finished: delivered")
         .await
         .unwrap();
     let (outwards, inwards) = (["queue", "delivery", "edge"], ["edge", "delivery", "queue"]);
 
-    replace(&mut cluster, &client, outwards, new).await.unwrap();
+    rolling_restart(&mut cluster, &client, outwards, new)
+        .await
+        .unwrap();
     wait_for_output(&cluster, &["upgrade", "hold"], "held back")
         .await
         .unwrap();
-    replace(&mut cluster, &client, inwards, &old).await.unwrap();
-    replace(&mut cluster, &client, outwards, new).await.unwrap();
+    rolling_restart(&mut cluster, &client, inwards, &old)
+        .await
+        .unwrap();
+    rolling_restart(&mut cluster, &client, outwards, new)
+        .await
+        .unwrap();
     wait_for_output(&cluster, &["upgrade"], "held back")
         .await
         .unwrap();
@@ -112,7 +126,10 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
         .await
         .unwrap();
     client
-        .wait_for_acks(client.ledger.acked() + 10 * BETWEEN_STEPS, WAIT_TIMEOUT)
+        .wait_for_acks(
+            client.attempt_log.acked() + 10 * MESSAGES_BETWEEN_STEPS,
+            WAIT_TIMEOUT,
+        )
         .await
         .unwrap();
 
@@ -123,8 +140,8 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
         .await
         .unwrap();
     wait_for_output(&cluster, &["status"], "").await.unwrap();
-    let tally = judge(&client, &[&sink], &[]);
-    let silence = client.ledger.longest_ack_gap(begun, Instant::now());
+    let tally = check_delivery(&client, &[&sink], &[]);
+    let silence = client.attempt_log.longest_ack_gap(begun, Instant::now());
     println!("{tally}; longest time without a 250: {silence:.2?}");
     tally.assert_ok();
     assert_eq!(

@@ -10,8 +10,9 @@ use crate::config::{
     describe_output, inbound, message, relay_domain, send, wait_for_message, write,
 };
 
-/// Without its route, the mail would go to the domain's MX, which loops back to the relay. Without
-/// its key, it would go unsigned.
+/// Checks that queued mail keeps its route and DKIM key after its domain is pruned. Without the
+/// route, it would go to the domain's MX, which loops back to the relay. Without the key, it would
+/// go unsigned.
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     let back = Arc::new(AtomicBool::new(false));
@@ -20,7 +21,7 @@ async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
         true => Verdict::Accept,
         false => Verdict::Defer,
     };
-    let sink = Sink::with(Box::new(judge), Default::default());
+    let sink = Sink::start_with_verdicts(Box::new(judge), Default::default());
     let sink = sink.await.unwrap();
     let seal = tempfile::tempdir().unwrap();
     std::fs::write(seal.path().join("1"), [7; 32]).unwrap();
@@ -32,9 +33,9 @@ async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
         config_from_queue: true,
         ..Spec::full(&[])
     };
-    let cluster = Cluster::start(spec.with("delivery-1", &["--seal", seal]));
+    let cluster = Cluster::start(spec.with_args("delivery-1", &["--seal", seal]));
     let cluster = cluster.await.unwrap();
-    let (files, edge) = (cluster.files(), cluster.edges[0]);
+    let (files, edge) = (cluster.resources_dir(), cluster.edges[0]);
     let secret = files.join("secrets/key");
     std::fs::create_dir_all(&secret).unwrap();
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();

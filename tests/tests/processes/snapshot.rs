@@ -18,15 +18,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID of the messages that stay queued throughout.
-const FIRST_PARKED_ID: u64 = 10_000_000;
+const FIRST_DEFERRED_ID: u64 = 10_000_000;
 /// One in this many messages stays queued, so that every log segment has some.
-const PARKED_ONE_IN: usize = 200;
-/// Like `PARKED_ONE_IN`, for small segments.
-const PARKED_ONE_IN_SMALL: usize = 12;
+const DEFERRED_ONE_IN: usize = 200;
+/// With small log segments, one in this many messages stays queued, so that every segment has some.
+const DEFERRED_ONE_IN_SMALL: usize = 12;
 /// Number of bodies to corrupt on each snapshot sender, taken from the first queued messages.
 const CORRUPTED_BODIES: usize = 6;
 /// A message count that no test reaches.
-const ENDLESS: u64 = 1_000_000;
+const UNREACHABLE_COUNT: u64 = 1_000_000;
 
 /// Returns node 3's progress as seen by the leaders: group, state and number of entries behind.
 async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
@@ -48,7 +48,7 @@ async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
 }
 
 /// Waits until node 3's progress satisfies `holds` in all four shards.
-async fn until(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> bool) {
+async fn wait_for_node_3(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> bool) {
     let begun = Instant::now();
     loop {
         let seen = node_3_progress(admin).await;
@@ -68,12 +68,12 @@ async fn until(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> boo
 /// Formats the median, p99 and worst time from final dot to 250, for messages acknowledged in the
 /// interval.
 fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
-    let attempts = client.ledger.attempts();
+    let attempts = client.attempt_log.attempts();
     let acked = attempts
         .values()
         .flatten()
         .filter(|a| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to);
-    let mut times: Vec<Duration> = acked.map(|a| a.ended - a.begun).collect();
+    let mut times: Vec<Duration> = acked.map(|a| a.ended - a.started).collect();
     times.sort();
     let at = |percent: usize| times.get(times.len() * percent / 100).copied();
     let (median, p99) = (at(50).unwrap_or_default(), at(99).unwrap_or_default());
@@ -85,14 +85,16 @@ fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
+async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     let open = Arc::new(AtomicBool::new(false));
     let seen = open.clone();
-    let parked = move |id| match id < FIRST_PARKED_ID || seen.load(Ordering::SeqCst) {
+    let parked = move |id| match id < FIRST_DEFERRED_ID || seen.load(Ordering::SeqCst) {
         true => Verdict::Accept,
         false => Verdict::Defer,
     };
-    let sink = Sink::with(Box::new(parked), Duration::ZERO).await.unwrap();
+    let sink = Sink::start_with_verdicts(Box::new(parked), Duration::ZERO)
+        .await
+        .unwrap();
     // Keep some of the mail sent during the outage queued too, so that no log segment becomes
     // entirely dead.
     let seen = open.clone();
@@ -100,7 +102,9 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         true => Verdict::Accept,
         false => Verdict::Defer,
     };
-    let slow = Sink::with(Box::new(later), Duration::ZERO).await.unwrap();
+    let slow = Sink::start_with_verdicts(Box::new(later), Duration::ZERO)
+        .await
+        .unwrap();
     let mut spec = Spec::full(&[
         ("live.test", sink.port),
         ("parked.test", sink.port),
@@ -110,14 +114,14 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         let keep = size("2MiB", "64MiB");
         let segment = size("1MiB", "16MiB");
         let args = ["--retain-log-bytes", keep, "--segment-bytes", segment];
-        spec = spec.with(&format!("queue-{id}"), &args);
-        spec = spec.with(&format!("queue-{id}"), &["--retain-log-seconds", "1"]);
+        spec = spec.with_args(&format!("queue-{id}"), &args);
+        spec = spec.with_args(&format!("queue-{id}"), &["--retain-log-seconds", "1"]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let waiting = Load {
-        first: FIRST_PARKED_ID,
+        first_id: FIRST_DEFERRED_ID,
         size_range: (5_000, 60_000),
         ..Load::new(size(300, 10_000), &["parked.test"])
     };
@@ -129,11 +133,11 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         .terminate("queue-3", Duration::from_secs(20))
         .await
         .unwrap();
-    let mut domains = vec!["live.test"; size(PARKED_ONE_IN_SMALL, PARKED_ONE_IN) - 1];
+    let mut domains = vec!["live.test"; size(DEFERRED_ONE_IN_SMALL, DEFERRED_ONE_IN) - 1];
     domains.push("slow.test");
     let load = Load {
         size_range: (10_000, 40_000),
-        ..Load::new(ENDLESS, &domains)
+        ..Load::new(UNREACHABLE_COUNT, &domains)
     };
     let mut client = Client::start(&cluster.edges, load);
     let away = Instant::now();
@@ -141,7 +145,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         .wait_for_acks(size(800, 80_000), size(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT))
         .await
         .unwrap();
-    until(&admin, "its entries are gone", |state, _| {
+    wait_for_node_3(&admin, "its entries are gone", |state, _| {
         state == "needs snapshot"
     })
     .await;
@@ -152,30 +156,30 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
 
     // Corrupt different live bodies on both possible snapshot senders. Each must fetch them from
     // the other.
-    let mut rotten = BTreeSet::new();
+    let mut corrupted = BTreeSet::new();
     for name in ["queue-1", "queue-2"] {
-        let all = records(&cluster.data(name)).unwrap();
-        let body = |r: &&Record| r.kind == 1 && r.payload > 5_000;
+        let all = records(&cluster.data_dir(name)).unwrap();
+        let body = |r: &&Record| r.kind == 1 && r.payload_len > 5_000;
         let fresh: Vec<&Record> = all
             .iter()
             .filter(body)
-            .filter(|r| !rotten.contains(&r.entry()))
+            .filter(|r| !corrupted.contains(&r.entry()))
             .filter(|r| match flip_bit(&r.file, r.body_offset()) {
                 Ok(()) => true,
-                // The node runs, and may have collected the segment.
+                // The node is running, so its garbage collector may have deleted the segment.
                 Err(_) if !r.file.exists() => false,
                 Err(error) => panic!("{error:#}"),
             })
             .take(CORRUPTED_BODIES)
             .collect();
-        rotten.extend(fresh.iter().map(|r| r.entry()));
+        corrupted.extend(fresh.iter().map(|r| r.entry()));
     }
-    assert_eq!(rotten.len(), 2 * CORRUPTED_BODIES);
+    assert_eq!(corrupted.len(), 2 * CORRUPTED_BODIES);
 
     // Restart node 3 under load.
     let back = Instant::now();
     cluster.spawn("queue-3").unwrap();
-    until(&admin, "it has caught up", |state, behind| {
+    wait_for_node_3(&admin, "it has caught up", |state, behind| {
         state == "leads" || state == "replicate" && behind < 100
     })
     .await;
@@ -211,15 +215,15 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         let dead = Instant::now();
         cluster.kill(name).unwrap();
         client
-            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!("200 more {:.1?} after {name} died", dead.elapsed());
         cluster.spawn(name).unwrap();
-        cluster.ready(name).await.unwrap();
-        until(&admin, "every shard has a leader", |_, _| true).await;
+        cluster.wait_until_ready(name).await.unwrap();
+        wait_for_node_3(&admin, "every shard has a leader", |_, _| true).await;
         client
-            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
     }
@@ -237,12 +241,15 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         if let Ok((items, _)) = admin.admin().list(&filter, 1_000).await {
             let items = items.into_iter().filter_map(|i| i.item).collect();
             let retry = AdminAction::Retry;
-            let _ = admin.admin().act(retry, items, "test", "it goes on").await;
+            let _ = admin
+                .admin()
+                .apply_action(retry, items, "test", "it goes on")
+                .await;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     for client in [&waiting, &client] {
-        let tally = judge(client, &[&sink, &slow], &[]);
+        let tally = check_delivery(client, &[&sink, &slow], &[]);
         println!("{tally}");
         tally.assert_ok();
     }

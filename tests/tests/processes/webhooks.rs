@@ -20,13 +20,14 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use receiver::{Inbox, Request, certificate, listen};
-use relay::{DOMAIN, Relay, WAIT_TIMEOUT, block, eventually, page};
+use relay::{DOMAIN, Relay, WAIT_TIMEOUT, code_block, eventually, page};
 
-/// Verifies a request with both public libraries, using the manual's code.
+/// Checks a webhook request's signature with the manual's Python and Node.js code. Both libraries
+/// must accept it if `valid` is true, and reject it otherwise.
 fn assert_verifies(secret: &str, request: &Request, valid: bool) {
-    let python = block("Verify requests", "python")
+    let python = code_block("Verify requests", "python")
         + "import json, sys\nprint(json.dumps(verified_events(*json.loads(sys.argv[1]))))";
-    let node = block("Verify requests", "js")
+    let node = code_block("Verify requests", "js")
         + "console.log(JSON.stringify(verifiedEvents(...JSON.parse(process.argv[1]))))";
     let interpreter = std::env::var("PYTHON").unwrap_or_else(|_| "python3".into());
     let arguments = json!([secret.trim(), request.body, request.headers]).to_string();
@@ -64,13 +65,13 @@ fn assert_documented(value: &Value, page: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_pass_the_guard_and_tls_and_two_libraries_verify_them() {
+async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
     let relay = Relay::start(1, 1, 1).await;
     let (port, inbox, (pem, tls)) = (free_port().unwrap(), Inbox::default(), certificate());
     let kept = inbox.clone();
     listen(port, Some(tls), move |request| kept.accept(request));
     relay
-        .declare(&format!("https://127.0.0.1:{port}"), "")
+        .declare_webhook(&format!("https://127.0.0.1:{port}"), "")
         .await;
     let test = "postroad sink test orders";
     let error = relay.run(test).await.unwrap_err();
@@ -103,7 +104,7 @@ async fn requests_pass_the_guard_and_tls_and_two_libraries_verify_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
-    let commands = block("Commands", "sh");
+    let commands = code_block("Commands", "sh");
     let [list, test, letters, redeliver, replay] = commands.lines().collect::<Vec<_>>()[..] else {
         panic!("the page has other commands");
     };
@@ -118,7 +119,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
         }
     });
     relay.allow_loopback();
-    // These two messages predate the webhook.
+    // Send two messages before the webhook exists. Only a replay may deliver their events.
     relay.send(2).await;
     sleep(Duration::from_secs(5)).await;
     // Another tenant's webhook shares the receiver. A leak would add event kinds that `orders` does
@@ -128,7 +129,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
         "apiVersion: postroad.dev/v1alpha1\nkind: EventSink\nmetadata: {{name: theirs, namespace: other}}\n\
          spec: {{url: '{url}', secretName: orders-hook}}\n"
     );
-    relay.declare(&url, "events: [accepted]").await;
+    relay.declare_webhook(&url, "events: [accepted]").await;
     relay.write("other.yaml", &other);
     assert!(relay.run(test).await.unwrap().contains("200 OK: noted"));
 
@@ -173,7 +174,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
     );
 
     for file in ["sink.yaml", "other.yaml"] {
-        fs::remove_file(relay.cluster.files().join(file)).unwrap();
+        fs::remove_file(relay.cluster.resources_dir().join(file)).unwrap();
     }
     let records = relay.cluster.admin().unwrap().records();
     eventually(
@@ -200,7 +201,8 @@ fn by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
     messages
 }
 
-/// With `SIZE=full` the receiver is down for ten minutes.
+/// Checks that every event reaches the webhook in order, despite a receiver outage, HTTP errors and
+/// killed nodes. With `SIZE=full` the receiver is down for ten minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     let mut relay = Relay::start(3, 2, 4).await;
@@ -209,7 +211,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     let (port, inbox) = (free_port().unwrap(), Inbox::default());
     relay.allow_loopback();
     relay
-        .declare(&format!("http://127.0.0.1:{port}"), "batch: {events: 20}")
+        .declare_webhook(&format!("http://127.0.0.1:{port}"), "batch: {events: 20}")
         .await;
     let load = Load {
         connections: 2,
@@ -240,10 +242,11 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         relay.cluster.kill(victim).unwrap();
     }
     client
-        .wait_for_acks(client.ledger.acked() + 100, WAIT_TIMEOUT)
+        .wait_for_acks(client.attempt_log.acked() + 100, WAIT_TIMEOUT)
         .await
         .unwrap();
-    // The restarted node is a new candidate: the leases of the dead process must expire first.
+    // Restart both nodes. The new delivery process cannot take over the webhook until the dead
+    // process's leases expire.
     for victim in [leader.as_str(), owner] {
         relay.cluster.spawn(victim).unwrap();
     }
@@ -280,7 +283,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     for (message, events) in by_message(expected) {
         assert_eq!(arrived.get(&message), Some(&events));
     }
-    let attempts = client.ledger.attempts().into_values().flatten();
+    let attempts = client.attempt_log.attempts().into_values().flatten();
     for message in attempts.filter_map(|attempt| attempt.queued_as) {
         assert_eq!(arrived[&message][0]["kind"], "accepted");
         assert_eq!(arrived[&message].last().unwrap()["kind"], "delivered");

@@ -33,7 +33,7 @@ async fn append_all(client: &QueueClient, count: usize) {
     }
 }
 
-async fn waiting(client: &QueueClient) -> u64 {
+async fn queued_count(client: &QueueClient) -> u64 {
     client.admin().summary(10).await.unwrap().messages
 }
 
@@ -45,12 +45,12 @@ async fn appended_mail_is_leased_once_and_removed_when_delivered() {
     edge.ready(Duration::from_secs(10)).await.unwrap();
     append_all(&edge, 500).await;
     let admin = queue.client("admin").unwrap();
-    assert_eq!(waiting(&admin).await, 500);
+    assert_eq!(queued_count(&admin).await, 500);
     let delivery = queue.client("delivery").unwrap();
     let delivered = deliver_all(&delivery, 4, 500).await.unwrap();
     let once = delivered.handouts == 500 || delivered.openings > 1;
     assert!(once, "without a cause: {delivered:?}");
-    assert_eq!(waiting(&admin).await, 0);
+    assert_eq!(queued_count(&admin).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,13 +75,13 @@ async fn three_replicas_take_mail_and_keep_it_over_a_restart_of_all() {
         queue.start_node(node).unwrap();
     }
     for node in 1..=3 {
-        queue.ready(node).await.unwrap();
+        queue.wait_until_ready(node).await.unwrap();
     }
     let admin = queue.client("admin").unwrap();
-    assert_eq!(waiting(&admin).await, 500);
+    assert_eq!(queued_count(&admin).await, 500);
     let delivery = queue.client("delivery").unwrap();
     deliver_all(&delivery, 4, 500).await.unwrap();
-    assert_eq!(waiting(&admin).await, 0);
+    assert_eq!(queued_count(&admin).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,7 +97,7 @@ async fn wiped_node_with_old_id_is_rejected_with_advice() {
     .await
     .unwrap();
     queue.stop_node(2).await.unwrap().unwrap();
-    std::fs::remove_dir_all(queue.data(2)).unwrap();
+    std::fs::remove_dir_all(queue.data_dir(2)).unwrap();
     queue.start_node(2).unwrap();
     let error = queue
         .wait_for_exit(2)
@@ -111,10 +111,11 @@ async fn wiped_node_with_old_id_is_rejected_with_advice() {
     );
 }
 
-/// A queue node scans 10,000 items per call and returns 1,000 destinations per summary. The client
-/// must page through the rest, or `queue drop` would drop less than it reports.
+/// Checks that the client pages through a long queue. A queue node scans 10,000 items per call and
+/// returns 1,000 destinations per summary; without paging, `queue drop` would drop less than it
+/// reports.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
+async fn list_and_summary_page_through_a_long_queue() {
     const MESSAGES: usize = 12;
     const ITEMS: usize = 1_000;
     let dir = tempfile::tempdir().unwrap();
@@ -139,7 +140,8 @@ async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
             ..Default::default()
         };
         facts.items = (0..ITEMS).map(|i| item(format!("d{n}-{i}.test"))).collect();
-        // The fullest destination is the last one by name, and its items are the last of all.
+        // Give the most items to the destination that sorts last, in the last message, so that only
+        // a full scan finds them.
         if n == MESSAGES - 1 {
             facts.items.extend((0..3).map(|_| item("zz.test".into())));
         }
@@ -171,11 +173,23 @@ async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
             (summary.waiting, SummaryCompleteness::TotalsOnly)
         );
     }
-    assert_eq!(admin.destination("zz.test").await.unwrap().waiting, 3);
-    assert_eq!(admin.destination("absent.test").await.unwrap().waiting, 0);
+    assert_eq!(
+        admin.destination_summary("zz.test").await.unwrap().waiting,
+        3
+    );
+    assert_eq!(
+        admin
+            .destination_summary("absent.test")
+            .await
+            .unwrap()
+            .waiting,
+        0
+    );
     // One action can cover all listed items.
     let all = admin.list(&v1::ItemFilter::default(), 3_000).await.unwrap();
     let items: Vec<_> = all.0.into_iter().filter_map(|item| item.item).collect();
-    let held = admin.act(v1::AdminAction::Hold, items, "test", "why").await;
+    let held = admin
+        .apply_action(v1::AdminAction::Hold, items, "test", "why")
+        .await;
     assert_eq!(held.unwrap().done, 3_000);
 }

@@ -1,17 +1,17 @@
-//! A queue node receives its config shortly after it starts.
+//! Tests a queue node that receives its config only shortly after it starts.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use harness::queue::{Options, Queue, append, report_settings};
-use queue::retry::Policy;
+use queue::retry::RetryPolicy;
 use tokio::sync::watch;
 
 /// Mail that arrives before the config must not get the default lifetime and retry times.
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_node_waits_for_configured_retry_policy() {
     let dir = tempfile::tempdir().unwrap();
-    let (retry_tx, retry) = watch::channel(Policy::default());
+    let (retry_tx, retry) = watch::channel(RetryPolicy::default());
     let (settings_tx, settings_rx) = watch::channel(None);
     let options = Options {
         retry,
@@ -23,10 +23,10 @@ async fn starting_node_waits_for_configured_retry_policy() {
     edge.ready(Duration::from_secs(10)).await.unwrap();
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let lifetime_ms = 2 * Policy::default().lifetime_ms;
-        retry_tx.send_replace(Policy {
+        let lifetime_ms = 2 * RetryPolicy::default().lifetime_ms;
+        retry_tx.send_replace(RetryPolicy {
             lifetime_ms,
-            ..Policy::default()
+            ..RetryPolicy::default()
         });
         settings_tx.send_replace(Some(report_settings()));
         // Keep the senders alive until the test ends.

@@ -52,7 +52,7 @@ async fn send(queue: &Queue, shard: u32, tenant: &str, to: &str) -> Ulid {
     id
 }
 
-async fn all(client: &QueueClient) -> Vec<Event> {
+async fn find_all_events(client: &QueueClient) -> Vec<Event> {
     client
         .history()
         .find(&Filter::default(), 1_000)
@@ -60,8 +60,8 @@ async fn all(client: &QueueClient) -> Vec<Event> {
         .unwrap()
 }
 
-/// Delivers ten messages and returns their events. `both.test` gets the most mail, but not in any
-/// one shard.
+/// Delivers ten messages and returns their events. `both.test` gets the most mail overall, but not
+/// within either shard.
 async fn deliver_ten(queue: &Queue) -> Vec<Event> {
     for (shard, own) in [(0, "r@a.test"), (1, "r@b.test")] {
         for to in [own, own, own, "r@both.test", "r@both.test"] {
@@ -71,7 +71,7 @@ async fn deliver_ten(queue: &Queue) -> Vec<Event> {
     let client = queue.client("delivery").unwrap();
     deliver_all(&client, SHARDS, 10).await.unwrap();
     eventually("all deliveries are recorded", async || {
-        all(&client)
+        find_all_events(&client)
             .await
             .iter()
             .filter(|event| event.kind == Kind::Delivered)
@@ -79,10 +79,10 @@ async fn deliver_ten(queue: &Queue) -> Vec<Event> {
             == 10
     })
     .await;
-    all(&client).await
+    find_all_events(&client).await
 }
 
-/// Waits until the node's own copy is exactly these events.
+/// Waits until the event history stored on the node at `address` is exactly `expected`.
 async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
     let tls = Arc::new(NodeTls::load(&dir.join("admin")).unwrap());
     let node = HistoryClient::new(
@@ -111,9 +111,9 @@ async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
 /// Stops a node, changes its data directory, and starts it again.
 async fn restart(queue: &mut Queue, node: u64, change: impl FnOnce(&Path)) {
     queue.stop_node(node).await.unwrap().unwrap();
-    change(&queue.data(node));
+    change(&queue.data_dir(node));
     queue.start_node(node).unwrap();
-    queue.ready(node).await.unwrap();
+    queue.wait_until_ready(node).await.unwrap();
 }
 
 fn lose_history(data: &Path) {
@@ -153,7 +153,7 @@ async fn replicas_have_the_same_events_and_fill_each_others_gaps() {
         wait_for_node_events(dir.path(), &address, &events).await;
     }
     let query = ReportQuery {
-        by: vec![Dimension::Domain],
+        group_by: vec![Dimension::Domain],
         top: 1,
         ..ReportQuery::default()
     };
@@ -168,26 +168,29 @@ async fn replicas_have_the_same_events_and_fill_each_others_gaps() {
 
     restart(&mut queue, 2, lose_history).await;
     wait_for_node_events(dir.path(), &queue.endpoints()[1], &events).await;
-    // The history needs no quorum.
+    // Stop two of the three nodes: reading the history must work without a Raft quorum.
     for node in [1, 3] {
         queue.stop_node(node).await.unwrap().unwrap();
     }
-    assert_eq!(all(&admin).await, events);
+    assert_eq!(find_all_events(&admin).await, events);
     assert_eq!(read_all(&admin, &Filter::default()).await, events);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loss_is_a_gap_but_a_restart_or_an_upgrade_is_not() {
+async fn only_lost_history_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let mut queue = start(dir.path(), 1).await;
     let events = deliver_ten(&queue).await;
     let admin = queue.client("admin").unwrap();
     let has_gap = |events: Vec<Event>| events.iter().any(|event| event.kind == Kind::Gap);
     restart(&mut queue, 1, |_| {}).await;
-    assert_eq!(all(&admin).await, events);
+    assert_eq!(find_all_events(&admin).await, events);
 
     restart(&mut queue, 1, lose_history).await;
-    eventually("the gap shows", async || has_gap(all(&admin).await)).await;
+    eventually("the gap shows", async || {
+        has_gap(find_all_events(&admin).await)
+    })
+    .await;
     assert!(has_gap(read_all(&admin, &Filter::default()).await));
 
     send(&queue, 0, "default", "r@a.test").await;
@@ -199,10 +202,13 @@ async fn a_loss_is_a_gap_but_a_restart_or_an_upgrade_is_not() {
     restart(&mut queue, 1, |_| {}).await;
     let id = send(&queue, 0, "default", "r@a.test").await;
     eventually("new mail is recorded", async || {
-        all(&admin).await.iter().any(|event| event.message == id)
+        find_all_events(&admin)
+            .await
+            .iter()
+            .any(|event| event.message == id)
     })
     .await;
-    assert!(!has_gap(all(&admin).await));
+    assert!(!has_gap(find_all_events(&admin).await));
     assert!(!has_gap(read_all(&admin, &Filter::default()).await));
 }
 
@@ -238,7 +244,7 @@ async fn replace_all_nodes(count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_copy_moves_to_a_new_node() {
+async fn history_of_single_replica_moves_to_new_node() {
     replace_all_nodes(1).await;
 }
 
@@ -271,7 +277,7 @@ async fn a_tenant_sees_only_its_own_mail() {
     let (page, (foreign, own)) = tokio::join!(history.read(end, &any, 10, WAIT_TIMEOUT), sending);
     let ids = |events: Vec<Event>| events.iter().map(|event| event.message).collect::<Vec<_>>();
     assert_eq!(ids(page.unwrap().events), [own], "the read waited for it");
-    assert_eq!(ids(all(&shop).await), [own]);
+    assert_eq!(ids(find_all_events(&shop).await), [own]);
 
     let tenant = Some("bank".to_owned());
     let filter = Filter {
@@ -333,7 +339,7 @@ async fn the_history_follows_its_settings() {
     let id = send(&queue, 0, "default", "r@a.test").await;
     eventually(
         "only the new message shows",
-        async || matches!(&all(&admin).await[..], [event] if event.message == id),
+        async || matches!(&find_all_events(&admin).await[..], [event] if event.message == id),
     )
     .await;
 }

@@ -1,5 +1,5 @@
-//! The operator's gateway in front of real queue nodes. Roles come from a list here, and from an
-//! API server in the cluster suite.
+//! Tests the operator's kubectl gateway in front of real queue nodes. Permissions come from a fixed
+//! list here; the Kubernetes suite tests them with a real API server.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gateway::{Directory, Relay, Reviewer, Status, User, Verb};
+use gateway::{QueueDirectory, RelayTarget, Reviewer, Status, User, Verb};
 use harness::queue::{Options, Queue, append, free_address};
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter};
@@ -17,17 +17,17 @@ use rpc::{AppendResult, CallError, QueueClient};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Cluster {
+pub(super) struct FakeKubernetes {
     /// The verbs that alice is allowed on the relay `mail/postroad`.
     verbs: Mutex<Vec<Verb>>,
     nodes: Vec<String>,
     ca: CertificateAndKey,
 }
 
-impl Cluster {
+impl FakeKubernetes {
     /// Creates a fake cluster for a queue that was started in `dir`.
-    pub(super) fn new(dir: &Path, queue: &Queue) -> anyhow::Result<Arc<Cluster>> {
-        Ok(Arc::new(Cluster {
+    pub(super) fn new(dir: &Path, queue: &Queue) -> anyhow::Result<Arc<FakeKubernetes>> {
+        Ok(Arc::new(FakeKubernetes {
             verbs: Mutex::new(vec![Verb::Get]),
             nodes: queue.endpoints(),
             ca: CertificateAndKey {
@@ -39,7 +39,7 @@ impl Cluster {
 }
 
 #[gateway::async_trait]
-impl Reviewer for Cluster {
+impl Reviewer for FakeKubernetes {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         Ok(token.strip_prefix("token-of-").map(|name| User {
             username: Some(name.into()),
@@ -47,7 +47,7 @@ impl Reviewer for Cluster {
         }))
     }
 
-    async fn allows(&self, user: &User, verb: Verb, relay: &Relay) -> Result<bool, Status> {
+    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status> {
         if relay.tenant.is_some() {
             return Ok(user.username == relay.tenant);
         }
@@ -57,10 +57,10 @@ impl Reviewer for Cluster {
 }
 
 #[gateway::async_trait]
-impl Directory for Cluster {
-    async fn find(&self, _: &Relay) -> Result<gateway::Queue, Status> {
+impl QueueDirectory for FakeKubernetes {
+    async fn find(&self, _: &RelayTarget) -> Result<gateway::QueueEndpoints, Status> {
         let nodes = self.nodes.clone();
-        Ok(gateway::Queue {
+        Ok(gateway::QueueEndpoints {
             service: nodes[0].clone(),
             has_node: Box::new(move |address| nodes.iter().any(|node| node == address)),
             ca: self.ca.clone(),
@@ -95,7 +95,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
         AppendResult::Created | AppendResult::AlreadyQueued
     ));
 
-    let cluster = Cluster::new(dir.path(), &queue)?;
+    let cluster = FakeKubernetes::new(dir.path(), &queue)?;
     let config = gateway::Config {
         reviewer: cluster.clone(),
         directory: cluster.clone(),
@@ -131,7 +131,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
 
     let (items, _) = admin.list(&all, 10).await?;
     let items = vec![items[0].item.clone().unwrap()];
-    let hold = || admin.act(AdminAction::Hold, items.clone(), "somebody else", "");
+    let hold = || admin.apply_action(AdminAction::Hold, items.clone(), "somebody else", "");
     assert_refused(hold().await, "cannot update");
     cluster.verbs.lock().push(Verb::Update);
     hold().await?;
@@ -146,8 +146,8 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     cluster.verbs.lock().push(Verb::ReadContent);
     assert_eq!(read().await?.unwrap(), &b"Subject: a\r\n\r\nb\r\n"[..]);
 
-    // A user has all rights in the namespace of the same name. The one message is of the tenant
-    // `default`.
+    // The fake grants each user all rights in the namespace with that user's name. The only queued
+    // message belongs to the tenant `default`.
     let as_tenant = |user: &str, tenant: &str| {
         let mut gateway = Gateway::new(port, "mail/postroad", &format!("token-of-{user}")).unwrap();
         gateway.set_tenant(tenant).unwrap();
@@ -168,13 +168,14 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
         "cannot get relayclusters",
     );
 
-    // The client's topology streams are open, and only the gateway can end them.
+    // Revoke all permissions. The client's topology streams are already open, so the gateway itself
+    // must end them.
     cluster.verbs.lock().clear();
     let ended = async {
         while !alice
             .view()
             .connection_error()
-            .is_some_and(|why| why.contains("cannot get"))
+            .is_some_and(|error| error.contains("cannot get"))
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -81,7 +81,7 @@ async fn mail_uses_in_process_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_has_no_more_rights_than_over_grpc() {
+async fn in_process_streams_enforce_role_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
     let node = queue.local.get(&queue.endpoints()[0]).unwrap();
@@ -94,7 +94,8 @@ async fn a_role_has_no_more_rights_than_over_grpc() {
     assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 3]);
 }
 
-/// An open stream would keep the store in use, and its client would wait on a stopped node.
+/// Checks that in-process streams end when their node stops, and that clients reconnect after a
+/// restart. An open stream would keep the store in use and leave its client waiting.
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_with_their_node_and_clients_find_it_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -116,6 +117,6 @@ async fn streams_end_with_their_node_and_clients_find_it_again() {
             .is_none()
     );
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
+    queue.wait_until_ready(1).await.unwrap();
     send(&edge).await;
 }

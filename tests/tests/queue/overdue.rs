@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
-use queue::retry::Policy;
+use queue::retry::RetryPolicy;
 use tokio::sync::watch;
 
 /// Time after which mail expires.
@@ -16,12 +16,12 @@ const LIFETIME: Duration = Duration::from_secs(3);
 async fn mail_that_expired_while_the_queue_was_off_is_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options {
-        retry: watch::channel(Policy {
-            first_ms: 1_000,
+        retry: watch::channel(RetryPolicy {
+            first_delay_ms: 1_000,
             unreached_first_ms: 1_000,
             lifetime_ms: LIFETIME.as_millis() as u64,
             notice_ms: None,
-            ..Policy::default()
+            ..RetryPolicy::default()
         })
         .1,
         ..Options::default()
@@ -36,8 +36,9 @@ async fn mail_that_expired_while_the_queue_was_off_is_delivered() {
     queue.stop_node(1).await.unwrap().unwrap();
     tokio::time::sleep(LIFETIME).await;
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
-    // The delivery node comes up last.
+    queue.wait_until_ready(1).await.unwrap();
+    // Wait before connecting the delivery node, as if it started last. The overdue mail must stay
+    // queued meanwhile.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let admin = queue.client("admin").unwrap();
     let left = admin.admin().summary(0).await.unwrap();

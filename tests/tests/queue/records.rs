@@ -63,7 +63,8 @@ async fn records_are_listed_watched_and_outlive_their_leader() {
         write(&records, (from..from + 1_000).map(key).map(put).collect()).await;
     }
 
-    // Keys change on both sides of the page that the watch is reading.
+    // While the watch pages through the keys, add and delete keys both before and after its current
+    // page.
     let wanted: BTreeSet<Bytes> = (20..3_020).map(key).collect();
     let change = async {
         let expiring = RecordWrite {
@@ -117,7 +118,7 @@ async fn records_are_listed_watched_and_outlive_their_leader() {
     assert_eq!(written.unwrap(), WriteOutcome::Conflict);
 }
 
-fn refusal<T>(result: Result<T, CallError>) -> String {
+fn error_text<T>(result: Result<T, CallError>) -> String {
     match result {
         Ok(_) => panic!("the call is not refused"),
         Err(error) => error.to_string(),
@@ -147,21 +148,21 @@ async fn a_tenant_reaches_only_its_own_suppressions() {
     assert_eq!(own.len(), 1);
     for foreign in ["", "suppression/shop", "suppression/shop2/a", "sink/shop/a"] {
         for text in [
-            refusal(
+            error_text(
                 tenant
                     .write(0, vec![put(key(2)), put(foreign.into())], Vec::new())
                     .await,
             ),
-            refusal(tenant.get(0, vec![key(1), foreign.into()]).await),
-            refusal(tenant.list(0, foreign.into(), Bytes::new(), 10).await),
-            refusal(tenant.watch_keys(0, foreign.into()).await),
+            error_text(tenant.get(0, vec![key(1), foreign.into()]).await),
+            error_text(tenant.list(0, foreign.into(), Bytes::new(), 10).await),
+            error_text(tenant.watch_keys(0, foreign.into()).await),
         ] {
             assert!(text.contains("only the records below"), "{foreign}: {text}");
         }
     }
-    let text = refusal(tenant.write(0, Vec::new(), vec![Default::default()]).await);
+    let text = error_text(tenant.write(0, Vec::new(), vec![Default::default()]).await);
     assert!(text.contains("may not write events"), "{text}");
-    let text = refusal(admin.get(4, vec![key(1)]).await);
+    let text = error_text(admin.get(4, vec![key(1)]).await);
     assert!(text.contains("shard 4 does not exist"), "{text}");
 }
 
@@ -180,10 +181,10 @@ async fn records_are_rejected_until_version_5_is_active() {
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
+    queue.wait_until_ready(1).await.unwrap();
 
     let records = admin.records();
-    let text = refusal(records.write(0, vec![put(key(1))], Vec::new()).await);
+    let text = error_text(records.write(0, vec![put(key(1))], Vec::new()).await);
     assert!(text.contains("`postroad upgrade`"), "{text}");
     assert!(!records.available());
     assert!(records.get(0, vec![key(1)]).await.unwrap()[0].is_none());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use gateway::{Relay, Reviewer, Status, User, Verb};
+use gateway::{RelayTarget, Reviewer, Status, User, Verb};
 use harness::process::node::program;
 use harness::queue::{Options, Queue, append};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tokio::process::Command;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::kubectl::Cluster;
+use crate::kubectl::FakeKubernetes;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RECIPIENT: &str = "bob@example.net";
@@ -42,7 +42,7 @@ case "$*" in
 esac
 "#;
 
-/// The one token that has not expired.
+/// A fake token reviewer that accepts only the token that it currently holds.
 struct ValidToken(Mutex<&'static str>);
 
 #[gateway::async_trait]
@@ -55,7 +55,7 @@ impl Reviewer for ValidToken {
         }))
     }
 
-    async fn allows(&self, _: &User, _: Verb, _: &Relay) -> Result<bool, Status> {
+    async fn allows(&self, _: &User, _: Verb, _: &RelayTarget) -> Result<bool, Status> {
         Ok(true)
     }
 }
@@ -104,7 +104,7 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     let valid = Arc::new(ValidToken(Mutex::new("first")));
     let config = gateway::Config {
         reviewer: valid.clone(),
-        directory: Cluster::new(dir.path(), &queue)?,
+        directory: FakeKubernetes::new(dir.path(), &queue)?,
         state_dir: path("gateway"),
         cache_ttl: Duration::from_millis(500),
     };

@@ -9,7 +9,7 @@ use harness::queue::{Options, Queue, append, message, wall_ms};
 use proto::v1::append_request::What;
 use rpc::client::{AppendResult, QueueClient};
 
-/// Small segments, so that a test fills many.
+/// Log segment size in bytes. Small, so that a test fills many segments.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Timeout for space to be reclaimed after delivery: a state flush, plus a reopen if the node had
@@ -48,17 +48,17 @@ async fn fill(edge: &QueueClient, concurrency: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_takes_settles_and_then_mail_again() {
+async fn full_disk_accepts_settles_and_recovers() {
     fill_and_recover(1, 8, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_full_disks_take_settles_and_then_mail_again() {
+async fn three_full_disks_accept_settles_and_recover() {
     fill_and_recover(3, 8, 3).await;
 }
 
-/// More mail is in flight than the space reserved for settles, so each shard has settles queued
-/// behind mail that does not fit.
+/// Checks that delivery results (settles) still commit when more mail is in flight than the space
+/// reserved for them, so that each shard has settles queued behind mail that does not fit.
 #[tokio::test(flavor = "multi_thread")]
 async fn overfilled_disk_does_not_block_settles() {
     fill_and_recover(1, 64, 1).await;
@@ -85,7 +85,7 @@ async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
             assert!(
                 since.elapsed() < RECLAIM_TIMEOUT,
                 "round {round}: still full, with {} segments",
-                segments(&queue.data(1))
+                segment_count(&queue.data_dir(1))
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -94,7 +94,7 @@ async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
 }
 
 /// Returns the number of log segments in use.
-fn segments(data: &Path) -> usize {
+fn segment_count(data: &Path) -> usize {
     let names = std::fs::read_dir(data.join("log")).unwrap();
     names
         .filter(|name| {
@@ -135,11 +135,11 @@ async fn idle_shards_do_not_pin_segments_of_busy_shard() {
         // two must be released.
         let since = Instant::now();
         for node in 1..=replicas {
-            while segments(&queue.data(node)) > 3 {
+            while segment_count(&queue.data_dir(node)) > 3 {
                 assert!(
                     since.elapsed() < RECLAIM_TIMEOUT,
                     "{replicas} replicas: node {node} keeps {} segments",
-                    segments(&queue.data(node))
+                    segment_count(&queue.data_dir(node))
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

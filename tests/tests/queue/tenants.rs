@@ -179,7 +179,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
         AdminAction::Release,
         AdminAction::Drop,
     ] {
-        let acted = mail.act(action, items.clone(), "bob", "").await?;
+        let acted = mail.apply_action(action, items.clone(), "bob", "").await?;
         assert_eq!((acted.done, acted.missing), (1, 2), "{action:?}");
     }
     let of_bank: Vec<_> = before
@@ -188,7 +188,8 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
         .collect();
     assert_eq!(everybody.admin().list(&all, 10).await?.0, of_bank);
 
-    // A summary of two pages, the first of which ends inside a message.
+    // Append enough items that the summary needs two pages, the first of which ends in the middle
+    // of a message.
     let messages = LIST_SCAN_ROWS_MAX as u64 / 100;
     futures::future::join_all((0..messages).map(|_| append(&edge, 100))).await;
     let summary = mail.summary(0).await?;
@@ -208,7 +209,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     Ok(queue.stop_node(1).await??)
 }
 
-/// Every `Service/Method` of the .proto files.
+/// Returns every RPC in the `.proto` files, as `Service/Method`.
 fn methods() -> Result<Vec<String>> {
     let mut all = Vec::new();
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/postroad/v1"))? {
@@ -248,7 +249,8 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
             connect(queue.peer_address(1)),
         );
         for method in &methods {
-            // A request that names another tenant is denied even for the open RPCs.
+            // Skip the RPCs that tenants may call, unless the request names another tenant, which
+            // must always be denied.
             if TENANT_METHODS.contains(&method.as_str()) && named != Some("bank") {
                 continue;
             }
@@ -280,7 +282,7 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shares_are_for_delivery_nodes_and_pauses_for_administrators() -> Result<()> {
+async fn rate_limit_rpcs_require_delivery_or_admin_role() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut queue, _edge) = start(dir.path()).await?;
     let address = queue.endpoints()[0].clone();
@@ -291,7 +293,7 @@ async fn shares_are_for_delivery_nodes_and_pauses_for_administrators() -> Result
             sequence: 1,
             ..Default::default()
         };
-        let refusal = client.shares(&address, first).await.err();
+        let refusal = client.open_share_stream(&address, first).await.err();
         assert_eq!(
             refusal.map(|status| status.code()),
             (certificate != "delivery").then_some(Code::PermissionDenied),

@@ -23,7 +23,7 @@ pub async fn wait_for_upgrade_status(admin: &QueueClient, action: UpgradeAction,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
+async fn format_upgrade_is_delayed_holdable_and_irreversible() {
     let dir = tempfile::tempdir().unwrap();
     let older = Options {
         state_machine: 3,
@@ -38,7 +38,7 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
+    queue.wait_until_ready(1).await.unwrap();
     wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "in 60 min").await;
     wait_for_upgrade_status(&admin, UpgradeAction::Hold, "held back").await;
 
@@ -46,11 +46,11 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = 3;
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
+    queue.wait_until_ready(1).await.unwrap();
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
-    queue.ready(1).await.unwrap();
+    queue.wait_until_ready(1).await.unwrap();
     wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "held back").await;
 
     wait_for_upgrade_status(&admin, UpgradeAction::Finish, "in").await;

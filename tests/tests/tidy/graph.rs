@@ -51,7 +51,7 @@ const IO_LIBRARIES: &[&str] = &[
 
 /// A workspace member.
 pub struct Package {
-    /// Relative to the repository root.
+    /// The package's directory, relative to the repository root.
     pub directory: String,
     /// Normal dependencies, both workspace members and external crates.
     dependencies: BTreeSet<String>,

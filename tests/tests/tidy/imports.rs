@@ -42,7 +42,8 @@ fn imported(text: &str) -> BTreeSet<&str> {
     names
 }
 
-/// The pairs of folders below `source` that import each other, directly or through other modules.
+/// Returns the pairs of directories under `source` that import each other, directly or through
+/// other modules.
 fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
     let mut graph = Graph::new();
     let mut folders: BTreeSet<&str> = BTreeSet::new();
@@ -76,8 +77,9 @@ fn no_import_cycle_spans_two_folders() {
     let files = super::files();
     let mut found = Vec::new();
     for (name, package) in super::graph::packages() {
-        // The folders of `delivery` are the stages of a message, not layers: a connection takes
-        // items from its next hop, and the next hop starts connections.
+        // Exempt `delivery`, whose directories are stages of a message, not layers: a connection
+        // takes items from its next hop, and the next hop starts connections. Test packages are
+        // exempt too.
         if name == "delivery" || package.directory.starts_with("tests") {
             continue;
         }

@@ -28,22 +28,22 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use util::clock::unix_ms;
 
+pub(crate) use crate::append_core::AppendOutcome;
 pub use crate::append_core::CHUNK_BYTES_MAX;
-pub(crate) use crate::append_core::Outcome;
 use crate::append_core::{
-    Outgoing, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+    OutgoingMessage, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
 };
 use crate::append_request::{self, RequiredExtensions};
+use crate::buffer_budget::BufferBudget;
 use crate::chunk_sizes::ChunkSizes;
-use crate::held::BufferBudget;
+use crate::header_repair::HeaderRepair;
 use crate::inspect::Inspection;
 use crate::memory::{MemoryBudget, MemoryReservation};
 use crate::shard_runs::ShardRuns;
-use crate::submitted::Header;
 use crate::tls::NegotiatedTls;
 
-/// Multiplier on the flush delay for a chunk below the minimum size. The result is eight minutes,
-/// under the ten after which the queue considers an upload abandoned.
+/// Factor by which the flush delay is extended for a chunk below the minimum chunk size. The result
+/// is eight minutes, less than the ten after which the queue considers an upload abandoned.
 const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
 
 /// The shared state that an edge node needs to append messages to the queue.
@@ -51,10 +51,10 @@ const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
 pub(crate) struct Appender {
     pub queue: QueueClient,
     pub memory: MemoryBudget,
-    pub holdable: BufferBudget,
+    pub buffer_budget: BufferBudget,
     /// Name of this node.
     pub node: Arc<str>,
-    pub chunk_after: Duration,
+    pub flush_delay: Duration,
     pub runs: ShardRuns,
 }
 
@@ -69,7 +69,8 @@ pub(crate) struct Client {
     pub tls: Option<NegotiatedTls>,
     /// The host name with which this server greeted the client. Also used in the `Received` field.
     pub server_name: Arc<str>,
-    /// Whether the client may relay, in which case its messages get submission fix-ups.
+    /// Whether the client may relay. If so, missing header fields are added to its messages and
+    /// unwanted ones removed (RFC 6409).
     pub is_submitter: bool,
 }
 
@@ -77,27 +78,28 @@ pub(crate) struct Client {
 pub(crate) struct IncomingMessage {
     pub(crate) appender: Appender,
     envelope: Arc<Envelope>,
-    /// The admission decision for each recipient.
+    /// The policy decision under which each recipient was accepted.
     admissions: Vec<Admission>,
     client: Client,
     arrived_ms: u64,
-    pub(crate) header: Header,
+    pub(crate) header: HeaderRepair,
     /// The content inspection, or `None` if the content is not inspected.
     pub(crate) inspection: Option<Box<Inspection>>,
     /// Tracks what was sent to the queue, and builds the remaining requests.
-    outgoing: Outgoing,
+    outgoing: OutgoingMessage,
     /// Buffered content not yet sent to the queue.
     buffer: BytesMut,
     reservation: MemoryReservation,
-    since: Instant,
+    chunk_started: Instant,
     chunk_sizes: ChunkSizes,
     /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
     /// sequence.
     in_flight: Option<JoinHandle<AppendResult>>,
-    /// Whether the queue accepted the message, so that there are no chunks to abandon.
+    /// Whether the queue accepted the message. If so, its uploaded chunks must not be abandoned on
+    /// drop.
     queued: bool,
-    /// The rejection, once the message has failed. Later content is discarded, because the reply
-    /// can only be sent after the final dot.
+    /// The SMTP reply and reason label, once the message has failed. Later content is discarded,
+    /// because the reply can only be sent after the final dot.
     failed: Option<(Reply, &'static str)>,
 }
 
@@ -105,7 +107,8 @@ impl Drop for IncomingMessage {
     /// Tells the queue to abandon the upload if the client left or the message was rejected. Sent
     /// once, after the last chunk; if it is lost, the upload times out instead.
     fn drop(&mut self) {
-        let Some((place, abandon)) = self.outgoing.abandon().filter(|_| !self.queued) else {
+        let Some((placement, abandon)) = self.outgoing.abandon_request().filter(|_| !self.queued)
+        else {
             return;
         };
         let (queue, runtime) = (self.appender.queue.clone(), Handle::try_current());
@@ -115,7 +118,7 @@ impl Drop for IncomingMessage {
             if let Some(task) = in_flight {
                 let _ = task.await;
             }
-            queue.append(place.shard, abandon).await;
+            queue.append(placement.shard, abandon).await;
         });
     }
 }
@@ -149,10 +152,10 @@ impl Appender {
             recipients: &envelope.recipients,
             unix_millis: arrived_ms,
         };
-        let (outgoing, leading) = Outgoing::new(trace, self.supports_split_messages());
+        let (outgoing, leading) = OutgoingMessage::new(trace, self.supports_split_messages());
         let header = match client.is_submitter {
-            true => Header::submitted(&envelope, &client.server_name, arrived_ms),
-            false => Header::Passthrough,
+            true => HeaderRepair::submitted(&envelope, &client.server_name, arrived_ms),
+            false => HeaderRepair::Passthrough,
         };
         let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT);
         buffer.extend_from_slice(&leading);
@@ -167,8 +170,8 @@ impl Appender {
             inspection: None,
             outgoing,
             buffer,
-            reservation: self.memory.share(),
-            since: Instant::now(),
+            reservation: self.memory.empty_reservation(),
+            chunk_started: Instant::now(),
             chunk_sizes: ChunkSizes::new(bytes_max),
             in_flight: None,
             queued: false,
@@ -196,7 +199,8 @@ impl IncomingMessage {
                 }
             } else if !self.reservation.try_grow(self.buffer.len() + part) {
                 if self.buffer.len() < least {
-                    // This much was reserved when the chunk began.
+                    // Fill the chunk only up to the minimum size, which was reserved when the chunk
+                    // began.
                     part = part.min(least - self.buffer.len());
                 } else if self.buffer.len() > self.outgoing.prefix_len()
                     || self.outgoing.is_upload()
@@ -217,7 +221,7 @@ impl IncomingMessage {
         self.outgoing.has_head()
     }
 
-    /// Puts fields above the trace header: see [`Outgoing::prepend`].
+    /// Inserts header fields above the `Received` field. See [`OutgoingMessage::prepend`].
     pub fn prepend(&mut self, fields: &[u8]) {
         self.outgoing.prepend(fields, &mut self.buffer);
     }
@@ -244,12 +248,13 @@ impl IncomingMessage {
         &self.envelope
     }
 
-    /// Replaces the admissions, one for each recipient.
+    /// Replaces the policy decisions under which the recipients were accepted, one for each
+    /// recipient.
     pub fn set_admissions(&mut self, admissions: Vec<Admission>) {
         self.admissions = admissions;
     }
 
-    /// Queues all of the message's items on hold. Requires
+    /// Marks the message to be queued on hold for all recipients. Requires
     /// [`IncomingMessage::supports_split_messages`].
     pub fn hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();
@@ -261,15 +266,15 @@ impl IncomingMessage {
     /// Returns when to flush a partial chunk to the queue, or to recheck content that is held in
     /// memory.
     pub fn flush_deadline(&self) -> Option<Instant> {
-        if let Some(held) = self.held() {
-            return Some(held.last_check() + self.appender.chunk_after);
+        if let Some(held) = self.buffered_content() {
+            return Some(held.last_check() + self.appender.flush_delay);
         }
         let waiting = self.failed.is_none() && !self.buffer.is_empty();
         let delay = match self.buffer.len() < self.chunk_sizes.min_size() {
-            true => self.appender.chunk_after * SMALL_CHUNK_DELAY_FACTOR,
-            false => self.appender.chunk_after,
+            true => self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR,
+            false => self.appender.flush_delay,
         };
-        waiting.then(|| self.since + delay)
+        waiting.then(|| self.chunk_started + delay)
     }
 
     /// Flushes the buffered content if its deadline has passed.
@@ -277,14 +282,14 @@ impl IncomingMessage {
         if self.flush_deadline().is_none_or(|due| due > now) {
             return;
         }
-        match self.held().is_some() {
+        match self.buffered_content().is_some() {
             true => self.defer_if_stalled(now),
             false => self.send_chunk().await,
         }
     }
 
     /// Appends the message with `priority` after the final dot, and returns the outcome.
-    pub async fn finish(mut self, commit: &Commit, priority: i8) -> Outcome {
+    pub async fn finish(mut self, commit: &Commit, priority: i8) -> AppendOutcome {
         if !self.outgoing.fits_single_request(self.buffer.len()) {
             if !self.buffer.is_empty() {
                 self.send_chunk().await;
@@ -292,50 +297,53 @@ impl IncomingMessage {
             self.await_in_flight_chunk().await;
         }
         if let Some((reply, reason)) = self.failed.take() {
-            return Outcome::Refused(self.upload_id(), reply, reason);
+            return AppendOutcome::Refused(self.upload_id(), reply, reason);
         }
-        let Some(place) = self.assign_id_and_shard(true).await else {
-            return Outcome::Refused(None, Reply::queue_unreachable(), "unreachable");
+        let Some(placement) = self.assign_id_and_shard(true).await else {
+            return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
-        let facts = self.facts(place.id, commit, priority);
+        let facts = self.message_facts(placement.id, commit, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
         let append = self.outgoing.finish(facts, content);
-        let result = self.appender.queue.append(place.shard, append).await;
-        let outcome = outcome(place.id, result);
-        self.queued = matches!(outcome, Outcome::Queued(_));
+        let result = self.appender.queue.append(placement.shard, append).await;
+        let outcome = outcome(placement.id, result);
+        self.queued = matches!(outcome, AppendOutcome::Queued(_));
         outcome
     }
 
     /// Returns the message ID, if one has been assigned.
     pub fn id(&self) -> Option<Ulid> {
-        self.outgoing.placement().map(|place| place.id)
+        self.outgoing.placement().map(|placement| placement.id)
     }
 
     /// Returns the message ID if chunks have been sent to the queue.
     fn upload_id(&self) -> Option<Ulid> {
-        let place = self.outgoing.placement();
-        place
+        let placement = self.outgoing.placement();
+        placement
             .filter(|_| self.outgoing.is_upload())
-            .map(|place| place.id)
+            .map(|placement| placement.id)
     }
 
     /// Sends the buffered content as the next chunk, once the previous chunk is stored.
     async fn send_chunk(&mut self) {
         self.await_in_flight_chunk().await;
-        self.since = Instant::now();
+        self.chunk_started = Instant::now();
         if self.failed.is_some() || self.buffer.is_empty() {
             return;
         }
-        let Some(place) = self.assign_id().await else {
+        let Some(placement) = self.assign_id().await else {
             return self.fail(Reply::queue_unreachable(), "unreachable");
         };
         let data = std::mem::take(&mut self.buffer).freeze();
         self.chunk_sizes.cut(data.len());
-        let chunk = self.outgoing.chunk(place, data);
+        let chunk = self.outgoing.chunk_request(placement, data);
         let queue = self.appender.queue.clone();
-        let share = std::mem::replace(&mut self.reservation, self.appender.memory.share());
+        let share = std::mem::replace(
+            &mut self.reservation,
+            self.appender.memory.empty_reservation(),
+        );
         self.in_flight = Some(tokio::spawn(async move {
-            let result = queue.append(place.shard, chunk).await;
+            let result = queue.append(placement.shard, chunk).await;
             drop(share);
             result
         }));
@@ -362,24 +370,25 @@ impl IncomingMessage {
     pub(crate) fn fail(&mut self, reply: Reply, reason: &'static str) {
         self.failed = Some((reply, reason));
         self.inspection = None;
-        if matches!(self.header, Header::Collecting(..)) {
-            self.header = Header::Passthrough;
+        if matches!(self.header, HeaderRepair::Collecting(..)) {
+            self.header = HeaderRepair::Passthrough;
         }
         self.buffer = BytesMut::new();
-        self.reservation = self.appender.memory.share();
+        self.reservation = self.appender.memory.empty_reservation();
     }
 
-    /// Assigns the message ID on first use. The ID fixes the shard, so the shard count must be
-    /// known. Returns `None` if no queue node reported it in time.
+    /// Assigns the message ID on first use. The ID determines the queue shard, so the number of
+    /// shards must be known. Returns `None` if no queue node reported that number in time.
     pub async fn assign_id(&mut self) -> Option<Placement> {
         self.assign_id_and_shard(false).await
     }
 
-    /// Assigns the message ID. Only single-request messages join a run of messages on one shard,
-    /// because uploads would share that shard's upload limit.
+    /// Assigns the message ID, and with it the queue shard. If `joins_run` is set, the message goes
+    /// to the same shard as other recent messages. Only messages sent in a single request do so,
+    /// because chunked uploads would compete for that shard's upload limit.
     async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<Placement> {
-        if let Some(place) = self.outgoing.placement() {
-            return Some(place);
+        if let Some(placement) = self.outgoing.placement() {
+            return Some(placement);
         }
         let queue = &self.appender.queue;
         let mut view = queue.view();
@@ -391,16 +400,16 @@ impl IncomingMessage {
             random = self
                 .appender
                 .runs
-                .join(random, view.shards(), Instant::now());
+                .assign_shard(random, view.shards(), Instant::now());
         }
         let id = queue.new_message_id(unix_ms(), random);
         let shard = view.shard_of(id);
-        let place = Placement { id, shard };
-        self.outgoing.assign_id(place, &mut self.buffer);
-        Some(place)
+        let placement = Placement { id, shard };
+        self.outgoing.assign_id(placement, &mut self.buffer);
+        Some(placement)
     }
 
-    fn facts(&self, id: Ulid, commit: &Commit, priority: i8) -> MessageFacts {
+    fn message_facts(&self, id: Ulid, commit: &Commit, priority: i8) -> MessageFacts {
         let header = &commit.header;
         let needs = RequiredExtensions::from_commit(commit, self.outgoing.trace_is_ascii());
         let (envelope, admissions) = (&self.envelope, &self.admissions);

@@ -23,7 +23,7 @@ const ID_PLACEHOLDER: &str = "00000000000000000000000000";
 
 /// The result of appending a message to the queue.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum AppendOutcome {
     /// A majority of replicas has the message on disk.
     Queued(Ulid),
     /// The message was not queued. Holds the reply for the client and a reason label for metrics
@@ -43,8 +43,9 @@ pub struct Placement {
 }
 
 /// A message being sent to the queue, possibly in chunks.
-pub struct Outgoing {
-    /// The relay's trace field, if sent separately from the content.
+pub struct OutgoingMessage {
+    /// The `Received` field and other header fields that the relay adds, if they are sent to the
+    /// queue separately from the content.
     head: Option<Vec<u8>>,
     /// Size of the trace field in bytes.
     trace_bytes: usize,
@@ -59,11 +60,11 @@ pub struct Outgoing {
     chunked_bytes: u64,
 }
 
-impl Outgoing {
+impl OutgoingMessage {
     /// Returns the new message and the bytes to prepend to its content. `trace` is the relay's
     /// `Received` field, whose id is filled in later. `separate_head` is true if the queue stores
     /// that field separately.
-    pub fn new(trace: Received<'_>, separate_head: bool) -> (Outgoing, Vec<u8>) {
+    pub fn new(trace: Received<'_>, separate_head: bool) -> (OutgoingMessage, Vec<u8>) {
         let id = ID_PLACEHOLDER;
         let trace = Received { id, ..trace }.compose();
         let marker = format!(" id {ID_PLACEHOLDER}");
@@ -78,7 +79,7 @@ impl Outgoing {
             true => (Some(trace), Vec::new()),
             false => (None, trace),
         };
-        let outgoing = Outgoing {
+        let outgoing = OutgoingMessage {
             head,
             trace_bytes,
             trace_ascii,
@@ -160,7 +161,7 @@ impl Outgoing {
     }
 
     /// Builds the request for the next chunk. The queue must have stored the previous chunk.
-    pub fn chunk(&mut self, place: Placement, data: Bytes) -> What {
+    pub fn chunk_request(&mut self, place: Placement, data: Bytes) -> What {
         self.digester.get_or_insert_default().update(&data);
         self.chunked_bytes += data.len() as u64;
         let seq = self.chunks;
@@ -201,7 +202,7 @@ impl Outgoing {
 
     /// Builds the request that aborts a chunked upload, so the queue can drop the chunks before
     /// they expire.
-    pub fn abandon(&self) -> Option<(Placement, What)> {
+    pub fn abandon_request(&self) -> Option<(Placement, What)> {
         let place = self.placement.filter(|_| self.is_upload())?;
         let message = proto::ulid_bytes(place.id);
         Some((place, What::Abandon(AppendAbandon { message })))
@@ -209,13 +210,13 @@ impl Outgoing {
 }
 
 /// Maps the result of the final, idempotent append request to the outcome for the client.
-pub fn outcome(id: Ulid, result: AppendResult) -> Outcome {
+pub fn outcome(id: Ulid, result: AppendResult) -> AppendOutcome {
     match result {
-        AppendResult::Created | AppendResult::AlreadyQueued => Outcome::Queued(id),
-        AppendResult::GaveUp { unknown: true } => Outcome::Unknown(id),
+        AppendResult::Created | AppendResult::AlreadyQueued => AppendOutcome::Queued(id),
+        AppendResult::TimedOut { unknown: true } => AppendOutcome::Unknown(id),
         other => {
             let (reply, reason) = chunk_rejection(other).unwrap_or((Reply::try_again(), "error"));
-            Outcome::Refused(Some(id), reply, reason)
+            AppendOutcome::Refused(Some(id), reply, reason)
         }
     }
 }
@@ -226,7 +227,7 @@ pub fn chunk_rejection(result: AppendResult) -> Option<(Reply, &'static str)> {
     match result {
         AppendResult::ChunkStored => None,
         AppendResult::Full => Some((Reply::queue_full(), "full")),
-        AppendResult::GaveUp { .. } => Some((Reply::queue_unreachable(), "unreachable")),
+        AppendResult::TimedOut { .. } => Some((Reply::queue_unreachable(), "unreachable")),
         AppendResult::Stale => Some((Reply::try_again(), "stale")),
         AppendResult::UploadGone => Some((Reply::try_again(), "upload_gone")),
         AppendResult::Conflict => {

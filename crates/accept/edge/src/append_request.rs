@@ -10,32 +10,34 @@ use smtp::server::Commit;
 
 use crate::append::Client;
 
-/// Maximum recipients per queue item: the number that every next hop must accept in one transaction
-/// (RFC 5321 section 4.5.3.1.8).
+/// Maximum recipients per queue item (one message to one destination). Every next hop must accept
+/// this many in one transaction (RFC 5321 section 4.5.3.1.8).
 const ITEM_RECIPIENTS_MAX: usize = 100;
-/// Maximum size of a message's metadata in bytes. A log entry's context holds 256 KiB, and the
-/// leader adds to it.
-const FACTS_BYTES_MAX: usize = 240 << 10;
+/// Maximum size of a message's metadata in bytes. A queue log entry has room for 256 KiB of
+/// metadata, and the shard leader needs part of that for its own fields.
+const METADATA_BYTES_MAX: usize = 240 << 10;
 /// Bytes reserved for metadata other than recipients: return path, origin and names, each bounded
 /// by RFC 5321 or the schema.
-const FACTS_BYTES_FIXED: usize = 8 << 10;
+const METADATA_BYTES_FIXED: usize = 8 << 10;
 /// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
 const FRAMING_BYTES: usize = 8;
 
 /// Maximum length in bytes of a hold reason that the queue accepts.
-const HOLD_BYTES_MAX: usize = 200;
-/// Bytes of a hold reason that always fit in the slack of a recipient's size estimate.
-const HOLD_BYTES_MIN: usize = 4;
+const HOLD_REASON_BYTES_MAX: usize = 200;
+/// Number of bytes of a hold reason that always fit, because the size estimate for each recipient
+/// has this much to spare.
+const HOLD_REASON_BYTES_MIN: usize = 4;
 
-const _: () = assert!(FACTS_BYTES_FIXED < FACTS_BYTES_MAX);
+const _: () = assert!(METADATA_BYTES_FIXED < METADATA_BYTES_MAX);
 
-/// Bytes still available in the log entry for a transaction's recipients.
+/// Bytes still available for an SMTP transaction's recipients in the queue log entry that will
+/// store the message.
 #[derive(Debug)]
 pub(crate) struct RecipientBudget(usize);
 
 impl Default for RecipientBudget {
     fn default() -> RecipientBudget {
-        RecipientBudget(FACTS_BYTES_MAX - FACTS_BYTES_FIXED)
+        RecipientBudget(METADATA_BYTES_MAX - METADATA_BYTES_FIXED)
     }
 }
 
@@ -62,7 +64,8 @@ impl RecipientBudget {
 
     /// Truncates a hold reason so that one copy per recipient fits in the remaining space.
     pub fn truncate_hold_reason<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
-        let max_len = (self.0 / recipients.max(1)).clamp(HOLD_BYTES_MIN, HOLD_BYTES_MAX);
+        let max_len =
+            (self.0 / recipients.max(1)).clamp(HOLD_REASON_BYTES_MIN, HOLD_REASON_BYTES_MAX);
         &reason[..reason.floor_char_boundary(max_len)]
     }
 }
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn recipients_become_one_item_a_destination_split_at_a_hundred() {
+    fn recipients_are_grouped_by_destination_in_items_of_100() {
         let addresses =
             (0..150).flat_map(|n| [format!("u{n}@a.example"), format!("u{n}@[192.0.2.1]")]);
         let mut envelope = Envelope::new(ReversePath::Null);
@@ -318,6 +321,6 @@ mod tests {
             &admissions,
             [0; 3],
         );
-        assert!(facts.encoded_len() <= FACTS_BYTES_MAX - FACTS_BYTES_FIXED + 100);
+        assert!(facts.encoded_len() <= METADATA_BYTES_MAX - METADATA_BYTES_FIXED + 100);
     }
 }

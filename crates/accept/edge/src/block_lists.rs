@@ -27,7 +27,7 @@ pub(crate) struct BlockLists {
 /// A block list entry that matches the client.
 #[derive(Debug)]
 pub(crate) struct BlockListHit {
-    /// See [`public_name`].
+    /// The list's zone name without any customer key, as returned by [`public_name`].
     pub name: String,
     action: BlockListAction,
     client: IpAddr,
@@ -57,13 +57,13 @@ impl BlockLists {
         let zone = &*declared.zone;
         let list = public_name(zone);
         let block_list = BlockList::new(zone, &declared.answers);
-        let (word, found) = match block_list.check(&self.resolver, client).await {
+        let (result_label, found) = match block_list.check(&self.resolver, client).await {
             Listing::NotListed => ("not_listed", Ok(None)),
             Listing::Listed { answer, text } => ("listed", Ok(Some((answer, text)))),
             Listing::Unknown(reason) => ("unanswered", Err(reason)),
             Listing::Broken(reason) => ("broken", Err(reason)),
         };
-        metrics::counter!("postroad_block_list_lookups_total", "list" => list.to_owned(), "answer" => word)
+        metrics::counter!("postroad_block_list_lookups_total", "list" => list.to_owned(), "answer" => result_label)
             .increment(1);
         match &found {
             Err(reason) if self.outages.record_failure(zone) => {

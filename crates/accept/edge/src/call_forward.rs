@@ -34,14 +34,15 @@ use connection::{Connection, SessionError};
 const CONNECTIONS_MAX: usize = 4;
 /// How long an idle connection is kept for reuse.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of server groups above which unused groups are evicted.
+/// Number of cached connection pools (one per set of target servers) at which unused pools are
+/// evicted.
 const SERVERS_MAX: usize = 1_000;
 
 /// Verifies recipients by querying their domain's mail servers.
 pub(crate) struct CallForward {
     resolver: Resolver,
     /// Timeout for a whole recipient check.
-    time: Duration,
+    check_timeout: Duration,
     tls: ClientCache,
     answers: Mutex<AnswerCache>,
     /// In-flight checks. Concurrent checks of the same recipient wait for the first one.
@@ -89,7 +90,7 @@ impl CallForward {
     pub fn new(resolver: Resolver, time: Duration, tls: TlsClients) -> CallForward {
         CallForward {
             resolver,
-            time,
+            check_timeout: time,
             tls: ClientCache::new(tls),
             answers: Mutex::default(),
             in_flight: Mutex::default(),
@@ -111,10 +112,13 @@ impl CallForward {
         if !recipient.is_ascii() {
             return Ok(());
         }
-        let subject = (targets.clone(), Some(recipient.clone()));
-        let answer = match self.cached(&subject) {
+        let cache_key = (targets.clone(), Some(recipient.clone()));
+        let answer = match self.cached(&cache_key) {
             Some(answer) => answer,
-            None => self.query_deduplicated(&subject, recipient, context).await,
+            None => {
+                self.query_deduplicated(&cache_key, recipient, context)
+                    .await
+            }
         };
         match answer {
             Answer::Refused(refused) => Err(refused),
@@ -122,56 +126,61 @@ impl CallForward {
         }
     }
 
-    fn cached(&self, subject: &CacheKey) -> Option<Answer> {
+    fn cached(&self, cache_key: &CacheKey) -> Option<Answer> {
         let (answers, now) = (self.answers.lock(), Instant::now());
-        let servers = (subject.0.clone(), None);
+        let servers = (cache_key.0.clone(), None);
         answers
-            .get(subject, now)
+            .get(cache_key, now)
             .or_else(|| answers.get(&servers, now))
     }
 
     async fn query_deduplicated(
         &self,
-        subject: &CacheKey,
+        cache_key: &CacheKey,
         recipient: &Mailbox,
         context: CheckContext<'_>,
     ) -> Answer {
-        let turn = self
+        let recipient_lock = self
             .in_flight
             .lock()
-            .entry(subject.clone())
+            .entry(cache_key.clone())
             .or_default()
             .clone();
-        let asks = turn.lock().await;
-        let answer = match self.cached(subject) {
+        let guard = recipient_lock.lock().await;
+        let answer = match self.cached(cache_key) {
             Some(answer) => answer,
-            None => self.query(subject, recipient, context).await,
+            None => self.query(cache_key, recipient, context).await,
         };
-        drop(asks);
+        drop(guard);
         let mut in_flight = self.in_flight.lock();
-        // Only the map and this task hold a reference.
-        if Arc::strong_count(&turn) == 2 {
-            in_flight.remove(subject);
+        // Remove the per-recipient lock if no other check is waiting on it, that is, if only the
+        // map and this task hold a reference.
+        if Arc::strong_count(&recipient_lock) == 2 {
+            in_flight.remove(cache_key);
         }
         answer
     }
 
     async fn query(
         &self,
-        subject: &CacheKey,
+        cache_key: &CacheKey,
         recipient: &Mailbox,
         context: CheckContext<'_>,
     ) -> Answer {
-        let targets = &subject.0;
-        let result = timeout(self.time, self.reply(targets, recipient, context)).await;
-        let result = result.unwrap_or(Err(CheckError::Timeout(self.time)));
+        let targets = &cache_key.0;
+        let result = timeout(
+            self.check_timeout,
+            self.query_rcpt_reply(targets, recipient, context),
+        )
+        .await;
+        let result = result.unwrap_or(Err(CheckError::Timeout(self.check_timeout)));
         let servers = self.servers(targets);
         let was_down = servers.is_down.swap(result.is_err(), Ordering::Relaxed);
         let named = || {
             let all: Vec<String> = targets.iter().map(Target::to_string).collect();
             all.join(", ")
         };
-        let (subject, answer) = match result {
+        let (cache_key, answer) = match result {
             Ok((reply, server)) => {
                 if was_down {
                     tracing::info!(
@@ -185,7 +194,7 @@ impl CallForward {
                     let (to, reply) = (context.detail.redact(&to), context.detail.redact(&reply));
                     tracing::info!(%to, server, %reply, "the target did not confirm or refuse the recipient; accepting it");
                 }
-                (subject.clone(), answer)
+                (cache_key.clone(), answer)
             }
             Err(error) => {
                 if !was_down {
@@ -197,23 +206,23 @@ impl CallForward {
                         "mail servers do not say which recipients they have: mail to all is taken until they do"
                     );
                 }
-                ((subject.0.clone(), None), Answer::Unanswered)
+                ((cache_key.0.clone(), None), Answer::Unanswered)
             }
         };
-        let word = match answer {
+        let result_label = match answer {
             Answer::Accepted => "taken",
             Answer::Refused(_) => "refused",
             Answer::Unanswered => "unanswered",
         };
-        metrics::counter!("postroad_recipients_asked_total", "answer" => word).increment(1);
+        metrics::counter!("postroad_recipients_asked_total", "answer" => result_label).increment(1);
         self.answers
             .lock()
-            .put(subject, answer.clone(), Instant::now());
+            .put(cache_key, answer.clone(), Instant::now());
         answer
     }
 
     /// Returns the reply to RCPT and the name of the server that sent it.
-    async fn reply(
+    async fn query_rcpt_reply(
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
@@ -225,7 +234,8 @@ impl CallForward {
         let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
         let mut result = None;
         if let Some(mut connection) = idle {
-            // The server may have closed it since.
+            // Ignore an error here and open a new connection below: the server may have closed the
+            // idle one.
             let reply = connection.check_recipient(recipient).await.ok();
             result = reply.map(|reply| (connection, reply));
         }
@@ -251,7 +261,7 @@ impl CallForward {
     ) -> Result<Connection, CheckError> {
         let mut last_error = CheckError::NoTarget;
         for target in targets {
-            let bundles = match trust::bundles(target, context.catalog) {
+            let bundles = match trust::trusted_ca_bundles(target, context.catalog) {
                 Ok(bundles) => bundles,
                 Err(missing) => {
                     last_error = CheckError::server(target, missing);
@@ -316,11 +326,11 @@ impl ServerPool {
         }
         loop {
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            let (old, goes_on) = self.idle.lock().take_expired();
+            let (old, has_remaining) = self.idle.lock().take_expired();
             for connection in old {
                 connection.quit().await;
             }
-            if !goes_on {
+            if !has_remaining {
                 return;
             }
         }
@@ -350,7 +360,7 @@ impl CheckError {
     }
 }
 
-/// Why one server cannot be asked.
+/// Why a recipient check could not query a particular server.
 #[derive(Debug, thiserror::Error)]
 enum ServerError {
     #[error(transparent)]

@@ -25,8 +25,8 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
 
-use self::files::{Stamps, stamps};
-use self::pair::{CertificatePair, Flaw};
+use self::files::{DirectoryStamps, scan_directory};
+use self::pair::{CertificatePair, CertificateProblem};
 
 mod files;
 mod pair;
@@ -34,7 +34,7 @@ mod self_signed;
 
 /// Interval between file checks. With one extra poll for a half-written pair, a change takes effect
 /// within five seconds.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum certificate/key pairs per directory: more than a listener's 16 Secrets, yet few enough
 /// to poll every second.
 pub const PAIRS_MAX: usize = 256;
@@ -54,7 +54,7 @@ pub enum CertificateError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// There is no pair that can be used.
+    /// The directory has no usable certificate/key pair.
     #[error("no certificate of {dir} can be used: {reason}")]
     None {
         /// The certificate directory.
@@ -75,7 +75,7 @@ pub enum CertificateError {
     },
 }
 
-/// A directory of certificates, reloaded by [`Certificates::follow`].
+/// A directory of certificates, reloaded by [`Certificates::watch_files`].
 #[derive(Debug)]
 pub struct Certificates {
     /// Empty if the certificate exists only in memory.
@@ -83,11 +83,11 @@ pub struct Certificates {
     default: Option<String>,
     /// The certificate was generated because none was configured.
     is_self_signed: bool,
-    /// For a self-signed certificate that has no stored RSA alternative. Generating an RSA key is
-    /// slow, so that waits for the first client that needs one.
+    /// RSA fallback for a self-signed certificate that has no stored one. RSA key generation is
+    /// slow, so it happens when the first client needs it.
     generated_rsa: OnceLock<Option<Arc<CertifiedKey>>>,
-    /// File stamps from the initial load.
-    loaded: Stamps,
+    /// File metadata from the initial load, used to detect later changes.
+    loaded: DirectoryStamps,
     current: RwLock<Arc<CertificateSet>>,
 }
 
@@ -99,7 +99,7 @@ struct CertificateSet {
     /// The pairs in lookup order: currently valid ones first, then the default before others.
     order: Vec<Arc<CertificatePair>>,
     /// Problems that may make clients reject a certificate, by pair name.
-    flaws: BTreeMap<String, Flaw>,
+    flaws: BTreeMap<String, CertificateProblem>,
     /// Directories that failed with an I/O error. They are retried, since the error may clear
     /// without any file changing.
     unreadable_dirs: Vec<PathBuf>,
@@ -109,7 +109,7 @@ struct CertificateSet {
 }
 
 /// Load errors by pair name.
-type Faults = BTreeMap<String, String>;
+type LoadErrors = BTreeMap<String, String>;
 
 impl Certificates {
     /// Loads the certificates in `dir`. `default` names the pair for clients that request no known
@@ -126,17 +126,18 @@ impl Certificates {
                 reason,
             });
         }
-        certificates.report_faults(&faults);
+        certificates.log_load_errors(&faults);
         Ok(certificates)
     }
 
-    /// Like `load`, but succeeds without a usable certificate. TLS is off until one appears.
+    /// Loads the certificates in `dir`, and succeeds even if none is usable. TLS is then off until
+    /// a usable one appears.
     pub fn load_or_wait(
         dir: &Path,
         default: Option<&str>,
     ) -> Result<Certificates, CertificateError> {
         let (certificates, faults) = Certificates::initial_load(dir, default)?;
-        certificates.report_faults(&faults);
+        certificates.log_load_errors(&faults);
         if !certificates.has_usable() {
             tracing::error!(dir = %dir.display(), "no certificate can be used: no TLS is offered until one can");
         }
@@ -145,14 +146,14 @@ impl Certificates {
 
     /// Returns true if at least one certificate is usable.
     pub fn has_usable(&self) -> bool {
-        self.set().default.is_some()
+        self.current_set().default.is_some()
     }
 
     fn initial_load(
         dir: &Path,
         default: Option<&str>,
-    ) -> Result<(Certificates, Faults), CertificateError> {
-        let found = stamps(dir).map_err(|source| CertificateError::Read {
+    ) -> Result<(Certificates, LoadErrors), CertificateError> {
+        let found = scan_directory(dir).map_err(|source| CertificateError::Read {
             dir: dir.into(),
             source,
         })?;
@@ -171,7 +172,7 @@ impl Certificates {
     }
 
     /// Polls the files and reloads changes until `stop` is cancelled.
-    pub async fn follow(self: Arc<Certificates>, stop: CancellationToken) {
+    pub async fn watch_files(self: Arc<Certificates>, stop: CancellationToken) {
         if self.dir.as_os_str().is_empty() {
             return;
         }
@@ -180,23 +181,28 @@ impl Certificates {
         // next poll.
         let mut recheck = false;
         while stop
-            .run_until_cancelled(tokio::time::sleep(POLL))
+            .run_until_cancelled(tokio::time::sleep(POLL_INTERVAL))
             .await
             .is_some()
         {
             let certificates = self.clone();
             let before = seen.take();
-            let look = move || certificates.poll(before, recheck, unix_now());
-            let look = tokio::task::spawn_blocking(look);
+            let poll_task = move || certificates.poll(before, recheck, unix_now());
+            let poll_task = tokio::task::spawn_blocking(poll_task);
             // The task panics only on a bug. The next poll starts afresh.
-            (seen, recheck) = look.await.unwrap_or((None, false));
+            (seen, recheck) = poll_task.await.unwrap_or((None, false));
         }
     }
 
-    /// Polls once and installs new usable certificates. Returns the file stamps and whether to
-    /// reload next time even if they are unchanged.
-    fn poll(&self, before: Option<Stamps>, recheck: bool, now: i64) -> (Option<Stamps>, bool) {
-        let found = match stamps(&self.dir) {
+    /// Checks the directory once and installs new usable certificates. Returns the file metadata
+    /// for change detection, and whether the next poll must reload even if the files are unchanged.
+    fn poll(
+        &self,
+        before: Option<DirectoryStamps>,
+        recheck: bool,
+        now: i64,
+    ) -> (Option<DirectoryStamps>, bool) {
+        let found = match scan_directory(&self.dir) {
             Ok(found) => found,
             Err(error) => {
                 if before.is_some() {
@@ -205,36 +211,41 @@ impl Certificates {
                 return (None, false);
             }
         };
-        let former = self.set();
+        let previous_set = self.current_set();
         let same = before.as_ref() == Some(&found);
         let readable = |dir: &PathBuf| {
             CertificatePair::read(dir).map_or_else(|fault| !fault.is_io_error(), |_| true)
         };
-        let again = recheck || former.unreadable_dirs.iter().any(readable);
-        if same && !again && former.next_change.is_none_or(|until| now <= until) {
+        let again = recheck || previous_set.unreadable_dirs.iter().any(readable);
+        if same && !again && previous_set.next_change.is_none_or(|until| now <= until) {
             return (Some(found), false);
         }
-        let (set, faults) = self.read(&found, &former, now);
+        let (set, faults) = self.read(&found, &previous_set, now);
         self.install(set);
         let recheck = !same && !faults.is_empty();
         if !recheck {
-            self.report_faults(&faults);
+            self.log_load_errors(&faults);
         }
         (Some(found), recheck)
     }
 
-    /// Reads all pairs. Keeps the pair from `former` if its replacement is unusable, or is outside
-    /// its validity period while the old one is valid.
-    fn read(&self, found: &Stamps, former: &CertificateSet, now: i64) -> (CertificateSet, Faults) {
+    /// Reads all pairs. Keeps the pair from `previous_set` if its replacement is unusable, or is
+    /// outside its validity period while the old one is valid.
+    fn read(
+        &self,
+        found: &DirectoryStamps,
+        previous_set: &CertificateSet,
+        now: i64,
+    ) -> (CertificateSet, LoadErrors) {
         let mut set = CertificateSet::default();
-        let mut faults = Faults::new();
+        let mut faults = LoadErrors::new();
         let mut times = Vec::new();
         for name in found.names() {
             let dir = match name {
                 TOP_LEVEL_NAME => self.dir.clone(),
                 name => self.dir.join(name),
             };
-            let previous = former.pairs.get(name);
+            let previous = previous_set.pairs.get(name);
             let read = CertificatePair::read(&dir).map_err(|fault| {
                 set.unreadable_dirs
                     .extend(fault.is_io_error().then(|| dir.clone()));
@@ -243,13 +254,14 @@ impl Certificates {
             let read = read.and_then(|pair| {
                 times.extend([pair.not_before, pair.not_after]);
                 let better = previous.filter(|previous| previous.is_valid(now));
-                match pair.flaw(now) {
-                    Some(flaw @ (Flaw::Expired(_) | Flaw::NotYetValid(_))) if better.is_some() => {
-                        Err(format!(
-                            "{}: {flaw}",
-                            dir.join(files::CERTIFICATE).display()
-                        ))
-                    }
+                match pair.problem(now) {
+                    Some(
+                        flaw
+                        @ (CertificateProblem::Expired(_) | CertificateProblem::NotYetValid(_)),
+                    ) if better.is_some() => Err(format!(
+                        "{}: {flaw}",
+                        dir.join(files::CERTIFICATE_FILE).display()
+                    )),
                     _ => Ok(Arc::new(pair)),
                 }
             });
@@ -264,21 +276,21 @@ impl Certificates {
                 set.pairs.insert(name.into(), pair);
             }
         }
-        if let Some(count) = found.too_many() {
+        if let Some(count) = found.count_if_over_limit() {
             let fault = format!(
                 "{} holds {count} certificates; the first {PAIRS_MAX} are used",
                 self.dir.display()
             );
             faults.insert("(number)".into(), fault);
         }
-        if set.pairs.is_empty() && !former.pairs.is_empty() {
+        if set.pairs.is_empty() && !previous_set.pairs.is_empty() {
             // Keep the old certificates if all were removed. Turning TLS off would make mail
             // servers send in plaintext.
             faults.insert(
                 TOP_LEVEL_NAME.into(),
                 format!("{} is empty", self.dir.display()),
             );
-            set.pairs = former.pairs.clone();
+            set.pairs = previous_set.pairs.clone();
         }
         set.rebuild_index(
             self.default.as_deref().unwrap_or(TOP_LEVEL_NAME),
@@ -294,7 +306,7 @@ impl Certificates {
         (set, faults)
     }
 
-    fn report_faults(&self, faults: &Faults) {
+    fn log_load_errors(&self, faults: &LoadErrors) {
         for (name, fault) in faults {
             tracing::error!(dir = %self.dir.display(), name, fault, "a certificate cannot be used; keeping the previous one of its name, if there is one");
         }
@@ -302,18 +314,18 @@ impl Certificates {
     }
 
     fn install(&self, set: CertificateSet) {
-        let former = self.set();
-        for name in former
+        let previous_set = self.current_set();
+        for name in previous_set
             .pairs
             .keys()
             .filter(|name| !set.pairs.contains_key(*name))
         {
             // A gauge cannot be removed, so use zero to mean "not in use".
-            expiry(name).set(0.0);
+            expiry_gauge(name).set(0.0);
         }
         for (name, pair) in &set.pairs {
-            expiry(name).set(pair.not_after as f64);
-            if former
+            expiry_gauge(name).set(pair.not_after as f64);
+            if previous_set
                 .pairs
                 .get(name)
                 .is_none_or(|old| !old.has_same_chain(pair))
@@ -322,7 +334,7 @@ impl Certificates {
             }
         }
         for (name, flaw) in &set.flaws {
-            let known = former.flaws.get(name).map(std::mem::discriminant);
+            let known = previous_set.flaws.get(name).map(std::mem::discriminant);
             if known != Some(std::mem::discriminant(flaw)) {
                 tracing::warn!(dir = %self.dir.display(), name, reason = %flaw, "clients may refuse a certificate that is in use");
             }
@@ -337,7 +349,7 @@ impl Certificates {
         name: Option<&str>,
         schemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        let set = self.set();
+        let set = self.current_set();
         let pair = set.choose(name)?;
         if pair.key.key.choose_scheme(schemes).is_some() {
             return Some(pair.key.clone());
@@ -351,12 +363,12 @@ impl Certificates {
         Some(alternative.as_ref().unwrap_or(&pair.key).clone())
     }
 
-    fn set(&self) -> Arc<CertificateSet> {
+    fn current_set(&self) -> Arc<CertificateSet> {
         self.current.read().clone()
     }
 }
 
-fn expiry(name: &str) -> metrics::Gauge {
+fn expiry_gauge(name: &str) -> metrics::Gauge {
     metrics::gauge!("postroad_certificate_expiry_timestamp_seconds", "certificate" => name.to_owned())
 }
 
@@ -366,8 +378,8 @@ fn unix_now() -> i64 {
 }
 
 impl CertificateSet {
-    /// Computes the lookup order, default, flaws and next reload time. `times` holds the validity
-    /// bounds of the certificates that were read.
+    /// Computes the lookup order, default certificate, certificate problems and next reload time.
+    /// `times` holds the validity bounds of the certificates that were read, in Unix seconds.
     fn rebuild_index(&mut self, default: &str, mut times: Vec<i64>, now: i64) {
         let rank = |pair: &Arc<CertificatePair>| !pair.is_valid(now);
         self.order = self.pairs.values().cloned().collect();
@@ -383,7 +395,7 @@ impl CertificateSet {
         }
         let pairs = self.pairs.iter();
         self.flaws = pairs
-            .filter_map(|(name, pair)| Some((name.clone(), pair.flaw(now)?)))
+            .filter_map(|(name, pair)| Some((name.clone(), pair.problem(now)?)))
             .collect();
         times.extend(
             self.pairs
@@ -397,10 +409,10 @@ impl CertificateSet {
     /// default.
     fn choose(&self, name: Option<&str>) -> Option<&Arc<CertificatePair>> {
         let wanted = name.map(str::to_ascii_lowercase);
-        let of = |name: &str| self.order.iter().find(|pair| pair.has_name(name));
+        let find_by_name = |name: &str| self.order.iter().find(|pair| pair.has_name(name));
         let found = wanted.and_then(|name| {
-            let wild = || of(&format!("*.{}", name.split_once('.')?.1));
-            of(&name).or_else(wild)
+            let wild = || find_by_name(&format!("*.{}", name.split_once('.')?.1));
+            find_by_name(&name).or_else(wild)
         });
         found.or(self.default.as_ref())
     }

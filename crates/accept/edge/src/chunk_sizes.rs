@@ -2,20 +2,21 @@
 
 use crate::append::CHUNK_BYTES_MAX;
 
-/// Maximum chunks per message. Matches the queue's limit, since the message's row lists every
-/// chunk.
+/// Maximum chunks per message. Matches the limit of the queue, which lists every chunk in its
+/// database record for the message.
 pub const CHUNKS_MAX: u32 = 256;
-/// Number of initial chunks that may have any size. Most messages need no more, so they can release
-/// memory as soon as it runs low.
+/// Number of initial chunks that may have any size. Most messages need no more chunks than this, so
+/// they can flush their buffer whenever memory runs low.
 const UNRESTRICTED_CHUNKS: u32 = 64;
-/// Chunks reserved for the remainder at the final dot and for time-triggered flushes.
+/// Number of chunks reserved for the content left at the final dot and for flushes triggered by a
+/// timeout.
 const RESERVED_CHUNKS: u32 = 8;
 
 /// Tracks the chunks sent for one message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkSizes {
     /// Bytes left until the maximum message size.
-    left: u64,
+    remaining_bytes: u64,
     cut: u32,
 }
 
@@ -23,14 +24,14 @@ impl ChunkSizes {
     /// Creates a tracker for a message of at most `max_bytes` bytes.
     pub fn new(max_bytes: u64) -> ChunkSizes {
         ChunkSizes {
-            left: max_bytes,
+            remaining_bytes: max_bytes,
             cut: 0,
         }
     }
 
     /// Records a chunk sent to the queue.
     pub fn cut(&mut self, bytes: usize) {
-        self.left = self.left.saturating_sub(bytes as u64);
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes as u64);
         self.cut += 1;
     }
 
@@ -41,7 +42,7 @@ impl ChunkSizes {
             return 0;
         }
         let chunks = CHUNKS_MAX.saturating_sub(self.cut + RESERVED_CHUNKS).max(1);
-        let min_size = self.left.div_ceil(u64::from(chunks));
+        let min_size = self.remaining_bytes.div_ceil(u64::from(chunks));
         usize::try_from(min_size).map_or(CHUNK_BYTES_MAX, |min_size| min_size.min(CHUNK_BYTES_MAX))
     }
 }
@@ -54,8 +55,9 @@ mod tests {
     fn minimum_chunk_sizes_fit_largest_message() {
         for max_bytes in [1, 100_000, 50 << 20, 183 << 20] {
             let mut chunk_sizes = ChunkSizes::new(max_bytes);
-            while chunk_sizes.left > 0 {
-                let bytes = (chunk_sizes.left as usize).min(chunk_sizes.min_size().max(1));
+            while chunk_sizes.remaining_bytes > 0 {
+                let bytes =
+                    (chunk_sizes.remaining_bytes as usize).min(chunk_sizes.min_size().max(1));
                 chunk_sizes.cut(bytes);
             }
             assert!(

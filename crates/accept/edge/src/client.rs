@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::proxy::{Header, Malformed, Parser};
+use crate::proxy::{Header, InvalidProxyHeader, Parser};
 
 /// Bytes peeked per call. Most PROXY headers are smaller.
 const PEEK_BYTES: usize = 512;
@@ -21,23 +21,23 @@ const PEEK_BYTES: usize = 512;
 /// Where clients' addresses come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressSource {
-    /// The source is configured.
-    Stated(ClientAddress),
+    /// The source of client addresses is explicitly configured.
+    Configured(ClientAddress),
     /// The source is not configured, so network rules permit no client.
     Missing,
-    /// Like [`AddressSource::Missing`], but defers instead of rejecting. For relays that previously
-    /// permitted their clients.
+    /// Like [`AddressSource::Missing`], but clients that a network rule would permit get 4xx
+    /// instead of 5xx. For relays that previously permitted those clients.
     MissingDefer,
 }
 
 /// How a peer's address was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum AddressOrigin {
     /// The socket's peer address, which is not a trusted proxy.
     Connection,
     /// From a trusted proxy's PROXY header.
     Header,
-    /// The address of a trusted proxy that named no client.
+    /// The address of a trusted proxy that supplied no client address.
     Proxy,
     /// The address of a trusted proxy making a health check.
     Probe,
@@ -47,7 +47,7 @@ pub(crate) enum Origin {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerInfo {
     pub client: SocketAddr,
-    pub origin: Origin,
+    pub origin: AddressOrigin,
     /// The listener's address.
     pub listener: Arc<str>,
     /// The listener's port.
@@ -57,13 +57,13 @@ pub(crate) struct PeerInfo {
 impl PeerInfo {
     /// Returns the address if it is the client's own. Network rules and per-source limits match
     /// against it.
-    pub fn own_address(&self, source: AddressSource) -> Option<IpAddr> {
-        let AddressSource::Stated(stated) = source else {
+    pub fn client_address(&self, source: AddressSource) -> Option<IpAddr> {
+        let AddressSource::Configured(stated) = source else {
             return None;
         };
         let own = match stated {
             ClientAddress::Connection => self.is_client(),
-            ClientAddress::ProxyProtocol => self.origin == Origin::Header,
+            ClientAddress::ProxyProtocol => self.origin == AddressOrigin::Header,
             ClientAddress::Unknown => false,
         };
         own.then(|| self.client.ip())
@@ -71,22 +71,25 @@ impl PeerInfo {
 
     /// Returns true if the address is not a trusted proxy's.
     fn is_client(&self) -> bool {
-        matches!(self.origin, Origin::Connection | Origin::Header)
+        matches!(
+            self.origin,
+            AddressOrigin::Connection | AddressOrigin::Header
+        )
     }
 
     /// Returns the address for per-source session limits. An address from a PROXY header always
     /// counts, even if network rules ignore it.
-    pub fn counted_address(&self, source: AddressSource) -> Option<IpAddr> {
+    pub fn address_for_limits(&self, source: AddressSource) -> Option<IpAddr> {
         match self.origin {
-            Origin::Header => Some(self.client.ip()),
-            Origin::Connection => self.own_address(source),
-            Origin::Proxy | Origin::Probe => None,
+            AddressOrigin::Header => Some(self.client.ip()),
+            AddressOrigin::Connection => self.client_address(source),
+            AddressOrigin::Proxy | AddressOrigin::Probe => None,
         }
     }
 
-    /// Replaces `refusal` with an explanation if a network rule would permit the client once the
-    /// address source is configured.
-    pub fn explain(
+    /// Returns a refusal that names the missing `clientAddress` setting if a network rule would
+    /// permit the client once that is configured. Otherwise returns `refusal` unchanged.
+    pub fn explain_refusal(
         &self,
         source: AddressSource,
         catalog: &Catalog,
@@ -94,13 +97,15 @@ impl PeerInfo {
         refusal: Refusal,
     ) -> Refusal {
         let reply = match source {
-            AddressSource::Stated(_) => return refusal,
+            AddressSource::Configured(_) => return refusal,
             AddressSource::Missing => Reply::client_address_missing(),
             AddressSource::MissingDefer => Reply::client_address_deferred(),
         };
         let permitted = self.is_client()
             && refusal.reply.code == Reply::relay_denied().code
-            && catalog.outbound_for(self.client.ip(), sender).is_some();
+            && catalog
+                .outbound_principal(self.client.ip(), sender)
+                .is_some();
         match permitted {
             true => {
                 let reason = "networks permit nobody until EdgePool.spec.clientAddress is stated";
@@ -118,7 +123,7 @@ pub(crate) enum ProxyHeaderError {
     #[error("it closed the connection at once")]
     Probe,
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] InvalidProxyHeader),
     #[error("no PROXY protocol header came within {0:?}")]
     Late(Duration),
     #[error("the connection ended within the PROXY protocol header")]
@@ -126,7 +131,7 @@ pub(crate) enum ProxyHeaderError {
 }
 
 /// Reads a PROXY header without consuming any bytes after it.
-pub(crate) async fn read_header(
+pub(crate) async fn read_proxy_header(
     socket: &mut TcpStream,
     time_limit: Duration,
 ) -> Result<Header, ProxyHeaderError> {
@@ -147,7 +152,8 @@ pub(crate) async fn read_header(
             let (taken, header) = match parser.feed(&buf[..peeked]) {
                 Ok(fed) => fed,
                 Err(malformed) => {
-                    // Unread data would make the close send a TCP reset and lose our reply.
+                    // Drain the input first. Closing with unread data would send a TCP reset, and
+                    // the peer could lose our reply.
                     let _ = socket.try_read(&mut buf);
                     return Err(malformed.into());
                 }
@@ -184,27 +190,32 @@ pub(crate) async fn peek_first_bytes(
 mod tests {
     use super::*;
 
-    const CONNECTION: AddressSource = AddressSource::Stated(ClientAddress::Connection);
-    const PROXY_PROTOCOL: AddressSource = AddressSource::Stated(ClientAddress::ProxyProtocol);
-    const UNKNOWN: AddressSource = AddressSource::Stated(ClientAddress::Unknown);
+    const CONNECTION: AddressSource = AddressSource::Configured(ClientAddress::Connection);
+    const PROXY_PROTOCOL: AddressSource = AddressSource::Configured(ClientAddress::ProxyProtocol);
+    const UNKNOWN: AddressSource = AddressSource::Configured(ClientAddress::Unknown);
 
     #[test]
     fn network_rules_and_limits_use_only_client_addresses() {
         for (source, origin, own, counted) in [
-            (CONNECTION, Origin::Connection, true, true),
-            (CONNECTION, Origin::Header, true, true),
-            (CONNECTION, Origin::Proxy, false, false),
-            (CONNECTION, Origin::Probe, false, false),
-            (PROXY_PROTOCOL, Origin::Connection, false, false),
-            (PROXY_PROTOCOL, Origin::Header, true, true),
-            (PROXY_PROTOCOL, Origin::Proxy, false, false),
-            (UNKNOWN, Origin::Connection, false, false),
-            (UNKNOWN, Origin::Header, false, true),
-            (AddressSource::Missing, Origin::Connection, false, false),
-            (AddressSource::Missing, Origin::Header, false, true),
+            (CONNECTION, AddressOrigin::Connection, true, true),
+            (CONNECTION, AddressOrigin::Header, true, true),
+            (CONNECTION, AddressOrigin::Proxy, false, false),
+            (CONNECTION, AddressOrigin::Probe, false, false),
+            (PROXY_PROTOCOL, AddressOrigin::Connection, false, false),
+            (PROXY_PROTOCOL, AddressOrigin::Header, true, true),
+            (PROXY_PROTOCOL, AddressOrigin::Proxy, false, false),
+            (UNKNOWN, AddressOrigin::Connection, false, false),
+            (UNKNOWN, AddressOrigin::Header, false, true),
+            (
+                AddressSource::Missing,
+                AddressOrigin::Connection,
+                false,
+                false,
+            ),
+            (AddressSource::Missing, AddressOrigin::Header, false, true),
             (
                 AddressSource::MissingDefer,
-                Origin::Connection,
+                AddressOrigin::Connection,
                 false,
                 false,
             ),
@@ -216,8 +227,8 @@ mod tests {
                 port: 25,
             };
             let case = format!("{source:?} {origin:?}");
-            assert_eq!(peer.own_address(source).is_some(), own, "{case}");
-            assert_eq!(peer.counted_address(source).is_some(), counted, "{case}");
+            assert_eq!(peer.client_address(source).is_some(), own, "{case}");
+            assert_eq!(peer.address_for_limits(source).is_some(), counted, "{case}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use resource::{AuthUse, EdgeSettings, ProcessName, ProxyNetworks};
+use resource::{AuthUse, EdgeSettings, ProcessHostnames, ProxyNetworks};
 
 use crate::certificates::Certificates;
 use crate::client::AddressSource;
@@ -45,15 +45,16 @@ pub enum StartTlsPolicy {
 /// Static settings of an edge node. Relay rules change at runtime: see [`resource::Catalog`].
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node's name: in WatchTopology, in each message's origin, in logs.
+    /// The node's name, used in `WatchTopology` requests, in each message's origin metadata and in
+    /// logs.
     pub name: String,
     /// Hostname for the greeting, the EHLO reply and trace fields (RFC 5321 section 4.1.1.1). The
     /// catalog may override it.
-    pub hostname: ProcessName,
-    /// Where to listen; port 0 takes a free one, see [`crate::Edge::addresses`]. STARTTLS is
-    /// offered if there are certificates.
+    pub hostname: ProcessHostnames,
+    /// Addresses of the plaintext listeners. Port 0 picks a free port; see
+    /// [`crate::Edge::addresses`]. STARTTLS is offered if there are certificates.
     pub listen: Vec<SocketAddr>,
-    /// Where to listen for connections that begin with TLS (RFC 8314 section 3.3: port 465). Needs
+    /// Addresses of the implicit TLS listeners (port 465, RFC 8314 section 3.3). Requires
     /// certificates.
     pub listen_tls: Vec<SocketAddr>,
     /// TLS certificates, if any. With a self-signed certificate, STARTTLS is offered only where
@@ -65,13 +66,15 @@ pub struct Config {
     pub auth: AuthUse,
     /// Accepts every user name and password, also without TLS. Such a login grants nothing: the
     /// client's network decides what it may send. Only `postroad dev` sets this.
-    pub any_login: bool,
+    pub accept_any_login: bool,
     /// The node runs in a pod, so it listens on the EdgePool's container ports instead of its
     /// declared ports.
     pub is_pod: bool,
-    /// Where clients' addresses come from; `None`: as the EdgePool says, else from the connection.
+    /// Where client addresses come from. `None` uses the EdgePool's setting or, without one, the
+    /// TCP connection's peer address.
     pub client_address: Option<AddressSource>,
-    /// Proxies that speak the PROXY protocol; `None`: those of the EdgePool.
+    /// Networks of trusted proxies that send PROXY protocol headers. `None` uses the EdgePool's
+    /// setting.
     pub proxies: Option<ProxyNetworks>,
     /// PROXY header timeout. [`PROXY_HEADER_TIMEOUT`] except in tests.
     pub proxy_header_timeout: Duration,
@@ -82,22 +85,29 @@ pub struct Config {
     /// Limits that apply until an EdgePool is declared.
     pub settings: EdgeSettings,
     /// Maximum bytes of buffered message content. [`BODY_BYTES_MAX`] except in tests.
-    pub body_bytes: usize,
+    pub body_memory_bytes: usize,
     /// DNS resolver for recipient checks, verification and block lists.
     pub resolver: dns::Resolver,
     /// Recipient check timeout. [`CALL_FORWARD_TIMEOUT`] except in tests.
     pub call_forward_timeout: Duration,
-    /// A file of CAs and server certificates that recipient checks trust beside the usual roots.
+    /// File of CA and server certificates that call-forward recipient checks trust in addition to
+    /// the default roots.
     pub tls_ca: Option<PathBuf>,
-    /// Verification timeout. [`VERIFY_TIMEOUT`] except in tests.
+    /// Timeout for the SPF, DKIM and DMARC lookups at the final dot. [`VERIFY_TIMEOUT`] except in
+    /// tests.
     pub verify_timeout: Duration,
     /// Buffered content is flushed to the queue after this long without a full chunk.
-    pub chunk_after: Duration,
+    pub chunk_flush_delay: Duration,
 }
 
 impl Config {
-    /// The defaults: 50 MiB a message, 1000 SMTP sessions, 50 from one source, 60 s to drain.
-    pub fn new(name: impl Into<String>, hostname: ProcessName, listen: Vec<SocketAddr>) -> Config {
+    /// Creates a config with the default limits: 50 MiB per message, 1000 SMTP sessions in total,
+    /// 50 per source address, and a 60 s drain timeout.
+    pub fn new(
+        name: impl Into<String>,
+        hostname: ProcessHostnames,
+        listen: Vec<SocketAddr>,
+    ) -> Config {
         Config {
             name: name.into(),
             hostname,
@@ -106,7 +116,7 @@ impl Config {
             certificates: None,
             starttls: StartTlsPolicy::WithCertificates,
             auth: AuthUse::Off,
-            any_login: false,
+            accept_any_login: false,
             is_pod: false,
             client_address: None,
             proxies: None,
@@ -114,12 +124,12 @@ impl Config {
             log_addresses: None,
             handshake_timeout: HANDSHAKE_TIMEOUT,
             settings: EdgeSettings::default(),
-            body_bytes: BODY_BYTES_MAX,
+            body_memory_bytes: BODY_BYTES_MAX,
             resolver: dns::Resolver::system(),
             call_forward_timeout: CALL_FORWARD_TIMEOUT,
             tls_ca: None,
             verify_timeout: VERIFY_TIMEOUT,
-            chunk_after: Duration::from_secs(120),
+            chunk_flush_delay: Duration::from_secs(120),
         }
     }
 }

@@ -14,15 +14,15 @@ use tokio_util::task::TaskTracker;
 use crate::listen::{self, Listener};
 use crate::node::Node;
 
-/// A port that cannot be opened is tried again this often.
-const RETRY: Duration = Duration::from_secs(5);
+/// Interval between attempts to bind a port that could not be opened.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An address, and whether connections there begin with TLS.
+/// A listen address, and whether the listener uses implicit TLS.
 type Port = (SocketAddr, bool);
 
 /// Keeps listeners in sync with the config until the node drains. The command-line addresses in
 /// `fixed` are never changed.
-pub(crate) async fn follow(
+pub(crate) async fn sync_listeners(
     node: Arc<Node>,
     fixed: Vec<SocketAddr>,
     accepting: TaskTracker,
@@ -32,7 +32,7 @@ pub(crate) async fn follow(
     let mut open: BTreeMap<Port, JoinHandle<()>> = BTreeMap::new();
     let mut failed = BTreeSet::new();
     loop {
-        let mut wanted = wanted(&node, &fixed);
+        let mut wanted = desired_ports(&node, &fixed);
         for (port, task) in std::mem::take(&mut open) {
             if wanted.remove(&port) {
                 open.insert(port, task);
@@ -63,12 +63,12 @@ pub(crate) async fn follow(
         tokio::select! {
             () = node.draining.cancelled() => return,
             Ok(()) = catalog.changed() => {}
-            () = tokio::time::sleep(RETRY), if !failed.is_empty() => {}
+            () = tokio::time::sleep(BIND_RETRY_INTERVAL), if !failed.is_empty() => {}
         }
     }
 }
 
-fn wanted(node: &Node, fixed: &[SocketAddr]) -> BTreeSet<Port> {
+fn desired_ports(node: &Node, fixed: &[SocketAddr]) -> BTreeSet<Port> {
     let mut all = BTreeSet::new();
     for listener in node.settings().listeners {
         let (port, implicit) = (listener.declared_port, listener.tls == TlsMode::Implicit);
@@ -77,7 +77,7 @@ fn wanted(node: &Node, fixed: &[SocketAddr]) -> BTreeSet<Port> {
         }
         let on_port = |at: &SocketAddr| SocketAddr::new(at.ip(), port);
         let addresses: Vec<_> = fixed.iter().map(on_port).collect();
-        all.extend(rpc::listen::without_covered(&addresses).map(|at| (at, implicit)));
+        all.extend(rpc::listen::skip_redundant_ipv4_addresses(&addresses).map(|at| (at, implicit)));
     }
     all
 }

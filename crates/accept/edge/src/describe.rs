@@ -8,7 +8,8 @@ type Metric = (
     &'static str,
 );
 
-/// Counters. Each starts at 0, with every label value that stands in backticks.
+/// Counter descriptions. Each counter is initialized to 0 for every label value that its
+/// description lists in backticks.
 pub const COUNTERS: &[Metric] = &[
     (
         "postroad_accepted_messages_total",
@@ -140,13 +141,13 @@ pub const HISTOGRAMS: &[Metric] = &[
 
 /// Registers the descriptions with the installed metrics recorder.
 pub fn describe_metrics() {
-    for (name, _, meaning) in COUNTERS {
-        metrics::describe_counter!(*name, *meaning);
+    for (name, _, description) in COUNTERS {
+        metrics::describe_counter!(*name, *description);
     }
-    for (name, _, meaning) in GAUGES {
-        metrics::describe_gauge!(*name, *meaning);
+    for (name, _, description) in GAUGES {
+        metrics::describe_gauge!(*name, *description);
     }
-    for (name, _, meaning) in HISTOGRAMS {
-        metrics::describe_histogram!(*name, *meaning);
+    for (name, _, description) in HISTOGRAMS {
+        metrics::describe_histogram!(*name, *description);
     }
 }

@@ -10,16 +10,16 @@ use message::Reply;
 use message::header::HeaderSummary;
 
 use crate::append::IncomingMessage;
-use crate::forged;
-use crate::held::{BufferedContent, HEADER_BYTES_FREE};
-use crate::submitted::Header;
+use crate::buffer_budget::{BufferedContent, UNCOUNTED_HEADER_BYTES};
+use crate::forged_results;
+use crate::header_repair::HeaderRepair;
 
 /// The checks and modifications to apply to a message before queueing it.
 pub(crate) struct InspectionPlan {
     /// Our authserv-id (RFC 8601 section 2.5).
-    pub id: Arc<str>,
+    pub authserv_id: Arc<str>,
     /// Whether to remove `Authentication-Results` fields that carry our authserv-id.
-    pub removes_forged: bool,
+    pub removes_forged_results: bool,
     pub verification: Option<Box<Verification>>,
     /// Header fields naming the block lists that list the client.
     pub block_list_fields: String,
@@ -30,21 +30,21 @@ pub(crate) struct InspectionPlan {
 pub(crate) struct Inspection {
     pub plan: InspectionPlan,
     /// Content not yet sent to the queue. `None` once content is streaming.
-    pub held: Option<BufferedContent>,
+    pub buffered: Option<BufferedContent>,
     /// The new header summary, if the header block was modified.
     pub header: Option<HeaderSummary>,
     in_body: bool,
-    holds_all: bool,
+    buffers_whole_message: bool,
 }
 
 impl Inspection {
     /// Buffers content. Returns false if no memory is available.
-    async fn hold(&mut self, content: &[u8]) -> bool {
-        let Some(held) = &mut self.held else {
+    async fn buffer(&mut self, content: &[u8]) -> bool {
+        let Some(held) = &mut self.buffered else {
             return true;
         };
         let searched = held.content.len();
-        if self.holds_all && !held.reserve(searched + content.len()).await {
+        if self.buffers_whole_message && !held.reserve(searched + content.len()).await {
             return false;
         }
         held.content.extend_from_slice(content);
@@ -53,11 +53,11 @@ impl Inspection {
             return true;
         }
         let received = held.content.len();
-        let Some(end) = forged::end_of_header(&mut held.content, searched) else {
-            return received <= HEADER_BYTES_FREE || held.reserve(received).await;
+        let Some(end) = forged_results::end_of_header(&mut held.content, searched) else {
+            return received <= UNCOUNTED_HEADER_BYTES || held.reserve(received).await;
         };
         if held.content.len() != received {
-            self.header = Some(forged::summary(&held.content[..end]));
+            self.header = Some(forged_results::summarize_header(&held.content[..end]));
         }
         self.on_header_complete(end);
         true
@@ -72,18 +72,21 @@ impl Inspection {
     /// Processes the complete header block, which is the first `end` buffered bytes.
     fn on_header_complete(&mut self, end: usize) {
         self.in_body = true;
-        let Some(held) = &mut self.held else { return };
+        let Some(held) = &mut self.buffered else {
+            return;
+        };
         let (block, body) = held.content.split_at(end);
         // Verify before removing any field, since a signature may cover it.
         if let Some(verification) = &mut self.plan.verification {
             verification.header(block, util::clock::unix_seconds());
             verification.body(body);
         }
-        if self.plan.removes_forged
-            && let Some((kept, removed)) = forged::without_forged(block, &self.plan.id)
+        if self.plan.removes_forged_results
+            && let Some((kept, removed)) =
+                forged_results::strip_forged_results(block, &self.plan.authserv_id)
         {
             metrics::counter!("postroad_forged_results_total").increment(removed);
-            self.header = Some(forged::summary(&kept));
+            self.header = Some(forged_results::summarize_header(&kept));
             held.content.splice(..end, kept);
         }
     }
@@ -93,28 +96,30 @@ impl IncomingMessage {
     /// Starts inspection. Call before passing any content.
     pub fn inspect(&mut self, plan: InspectionPlan) {
         let adds_fields = plan.verification.is_some() || !plan.block_list_fields.is_empty();
-        // If the queue cannot store our fields separately, they start the first chunk, which must
-        // then wait for the final dot.
-        let holds_all = !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
+        // Milters need the whole message. It is also buffered if we add header fields that the
+        // queue cannot store separately: they go into the first chunk but are known only at the
+        // final dot.
+        let buffers_whole_message =
+            !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
         self.inspection = Some(Box::new(Inspection {
             plan,
-            held: Some(self.appender.holdable.hold()),
+            buffered: Some(self.appender.buffer_budget.new_buffer()),
             header: None,
             in_body: false,
-            holds_all,
+            buffers_whole_message,
         }));
     }
 
     /// Inspects and forwards content whose header needs no further repair.
-    pub(crate) async fn pass(&mut self, content: &[u8]) {
+    pub(crate) async fn inspect_and_forward(&mut self, content: &[u8]) {
         let mut released = None;
         if let Some(inspection) = &mut self.inspection {
-            if inspection.held.is_none() {
+            if inspection.buffered.is_none() {
                 inspection.hash(content);
-            } else if !inspection.hold(content).await {
+            } else if !inspection.buffer(content).await {
                 return self.fail(Reply::no_memory(), "memory");
-            } else if inspection.in_body && !inspection.holds_all {
-                released = inspection.held.take();
+            } else if inspection.in_body && !inspection.buffers_whole_message {
+                released = inspection.buffered.take();
             } else {
                 return;
             }
@@ -124,18 +129,18 @@ impl IncomingMessage {
     }
 
     /// Returns the message's currently buffered content.
-    pub(crate) fn held(&self) -> Option<&BufferedContent> {
+    pub(crate) fn buffered_content(&self) -> Option<&BufferedContent> {
         match &self.header {
-            Header::Collecting(_, Some(held)) => Some(held),
-            _ => self.inspection.as_ref()?.held.as_ref(),
+            HeaderRepair::Collecting(_, Some(held)) => Some(held),
+            _ => self.inspection.as_ref()?.buffered.as_ref(),
         }
     }
 
     /// Defers the message if it has stalled while holding memory that others need.
     pub(crate) fn defer_if_stalled(&mut self, now: Instant) {
         let held = match &mut self.header {
-            Header::Collecting(_, Some(held)) => Some(&mut **held),
-            _ => self.inspection.as_mut().and_then(|it| it.held.as_mut()),
+            HeaderRepair::Collecting(_, Some(held)) => Some(&mut **held),
+            _ => self.inspection.as_mut().and_then(|it| it.buffered.as_mut()),
         };
         if held.is_some_and(|held| held.check_stalled(now)) {
             self.fail(Reply::no_memory(), "memory");
@@ -147,8 +152,9 @@ impl IncomingMessage {
     pub fn end_inspection(&mut self) -> Option<Box<Inspection>> {
         let mut inspection = self.inspection.take()?;
         if !inspection.in_body {
-            // RFC 5322 section 3.5: a message need not have a body, nor the empty line before one.
-            let all = inspection.held.as_ref().map(|held| held.content.len());
+            // The content ended inside the header, so treat all of it as the header block. The body
+            // and the empty line are optional (RFC 5322 section 3.5).
+            let all = inspection.buffered.as_ref().map(|held| held.content.len());
             inspection.on_header_complete(all.unwrap_or_default());
         }
         Some(inspection)

@@ -33,6 +33,7 @@ mod append;
 pub mod append_core;
 mod append_request;
 mod block_lists;
+mod buffer_budget;
 mod call_forward;
 mod certificates;
 mod chunk_sizes;
@@ -40,8 +41,8 @@ mod client;
 mod config;
 mod declared_ports;
 mod describe;
-mod forged;
-mod held;
+mod forged_results;
+mod header_repair;
 mod inspect;
 mod listen;
 mod log;
@@ -56,7 +57,6 @@ mod quota;
 mod ready;
 mod session;
 mod shard_runs;
-mod submitted;
 mod tls;
 
 pub use append::CHUNK_BYTES_MAX;
@@ -72,14 +72,14 @@ pub use ready::Readiness;
 
 use append::Appender;
 use block_lists::BlockLists;
+use buffer_budget::BufferBudget;
 use call_forward::CallForward;
-use held::BufferBudget;
 use logins::Logins;
 use memory::MemoryBudget;
 use milters::Milters;
 use node::Node;
 
-/// The node cannot start.
+/// Why an edge node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum EdgeError {
     /// A listening socket cannot be opened.
@@ -115,8 +115,9 @@ pub struct Edge {
     sessions: TaskTracker,
 }
 
-/// Binds all listeners and starts to accept. Must be called inside a tokio runtime. When `shutdown`
-/// is cancelled the node stops accepting and tells its sessions; [`Edge::drained`] waits for them.
+/// Binds all listeners and starts accepting connections. Must be called inside a tokio runtime.
+/// When `shutdown` is cancelled, the node stops accepting and notifies its SMTP sessions;
+/// [`Edge::drained`] waits for them to end.
 pub fn start(
     config: Config,
     queue: QueueClient,
@@ -130,8 +131,10 @@ pub fn start(
         return Err(EdgeError::NoCertificate);
     }
     let mut listeners = Vec::new();
-    let plain = rpc::listen::without_covered(&config.listen).map(|address| (address, false));
-    let secure = rpc::listen::without_covered(&config.listen_tls).map(|address| (address, true));
+    let plain =
+        rpc::listen::skip_redundant_ipv4_addresses(&config.listen).map(|address| (address, false));
+    let secure = rpc::listen::skip_redundant_ipv4_addresses(&config.listen_tls)
+        .map(|address| (address, true));
     for (address, implicit) in plain.chain(secure) {
         let listener = rpc::listen::bind(address)
             .and_then(tokio::net::TcpListener::from_std)
@@ -145,13 +148,13 @@ pub fn start(
     if addresses.is_empty() {
         return Err(EdgeError::NoListener);
     }
-    let memory = MemoryBudget::new(config.body_bytes);
+    let memory = MemoryBudget::new(config.body_memory_bytes);
     let appender = Appender {
         queue,
-        holdable: BufferBudget::new(&memory),
+        buffer_budget: BufferBudget::new(&memory),
         memory,
         node: config.name.as_str().into(),
-        chunk_after: config.chunk_after,
+        flush_delay: config.chunk_flush_delay,
         runs: Default::default(),
     };
     let clients = net::tls::TlsClients::new(config.tls_ca.as_deref())?;
@@ -166,27 +169,27 @@ pub fn start(
         block_lists: BlockLists::new(config.resolver.clone()),
         milters: Milters::default(),
         logins: Logins::new(),
-        hourly: Mutex::default(),
+        hourly_limits: Mutex::default(),
         config,
         tls,
         appender,
         catalog,
-        permits: Arc::default(),
+        session_limiter: Arc::default(),
         draining: shutdown,
-        cut_off: CancellationToken::new(),
+        abort_sessions: CancellationToken::new(),
     });
     let (readiness_tx, readiness) = watch::channel(Readiness::NotReady("starting".into()));
     let (accepting, sessions) = (TaskTracker::new(), TaskTracker::new());
     accepting.spawn(ready::watch(node.clone(), readiness_tx));
     if let Some(certificates) = &node.config.certificates {
-        accepting.spawn(certificates.clone().follow(node.draining.clone()));
+        accepting.spawn(certificates.clone().watch_files(node.draining.clone()));
     }
     for (listener, implicit) in listeners {
         let listener = listen::Listener::new(listener, implicit);
         accepting.spawn(listen::accept(node.clone(), listener, sessions.clone()));
     }
     if !node.config.is_pod {
-        accepting.spawn(declared_ports::follow(
+        accepting.spawn(declared_ports::sync_listeners(
             node.clone(),
             addresses.clone(),
             accepting.clone(),
@@ -226,15 +229,15 @@ impl Edge {
         self.readiness.clone()
     }
 
-    /// Waits for the shutdown and then for the SMTP sessions: a message in progress gets its reply,
-    /// an idle session 421 4.3.2. Those that are left after the drain time are cut off; their
-    /// clients send again.
+    /// Waits for the shutdown signal and then for all SMTP sessions to end. A message in progress
+    /// still gets its reply, and an idle session gets 421 4.3.2. Sessions still open after the
+    /// drain timeout are aborted, and their clients retry.
     pub async fn drained(self) {
         self.node.draining.cancelled().await;
         self.accepting.close();
         self.accepting.wait().await;
         self.sessions.close();
-        let drain_timeout = self.node.settings().drain;
+        let drain_timeout = self.node.settings().drain_timeout;
         tracing::info!(
             sessions = self.sessions.len(),
             seconds = drain_timeout.as_secs(),
@@ -248,7 +251,7 @@ impl Edge {
                 sessions = self.sessions.len(),
                 "SMTP sessions did not end in time and are cut off; their clients will send again"
             );
-            self.node.cut_off.cancel();
+            self.node.abort_sessions.cancel();
             self.sessions.wait().await;
         }
     }

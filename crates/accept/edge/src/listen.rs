@@ -10,9 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::client::{self, Origin, PeerInfo, ProxyHeaderError};
+use crate::client::{self, AddressOrigin, PeerInfo, ProxyHeaderError};
 use crate::node::Node;
-use crate::permit::{Exceeded, Permit};
+use crate::permit::{ExceededLimit, SessionPermit};
 use crate::proxy::{self, Header};
 use crate::session::SessionDriver;
 use crate::tls;
@@ -30,11 +30,11 @@ const QUEUE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: TcpListener,
-    /// For logs and origins.
+    /// The listen address as text, for logs and for each message's origin metadata.
     name: Arc<str>,
     port: u16,
     /// The listener uses implicit TLS.
-    implicit: bool,
+    implicit_tls: bool,
 }
 
 impl Listener {
@@ -45,15 +45,15 @@ impl Listener {
             socket,
             name: name.unwrap_or_default().into(),
             port: address.map_or(0, |address| address.port()),
-            implicit,
+            implicit_tls: implicit,
         }
     }
 }
 
-/// Accepts until the node drains; the listening socket is closed on return.
+/// Accepts connections until the node shuts down. The listening socket is closed on return.
 pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
     let reached = node.appender.queue.ready(QUEUE_WAIT_TIMEOUT);
-    // An unreachable queue is reported through readiness.
+    // Continue even if the queue is unreachable. The node's readiness status reports that.
     let _ = node.draining.run_until_cancelled(reached).await;
     let accept = || node.draining.run_until_cancelled(listener.socket.accept());
     while let Some(accepted) = accept().await {
@@ -77,8 +77,8 @@ fn admit_connection(
     let client = rpc::listen::canonical(client);
     let settings = node.settings();
     let origin = match node.proxies().contains(client.ip()) {
-        true => Origin::Proxy,
-        false => Origin::Connection,
+        true => AddressOrigin::Proxy,
+        false => AddressOrigin::Connection,
     };
     let peer = PeerInfo {
         client,
@@ -86,38 +86,43 @@ fn admit_connection(
         listener: listener.name.clone(),
         port: listener.port,
     };
-    let permit = node.permits.take(settings.connections);
-    let permit = permit.and_then(|permit| count(node, permit, &peer));
+    let permit = node.session_limiter.try_acquire(settings.connections);
+    let permit = permit.and_then(|permit| count_against_source_limit(node, permit, &peer));
     let permit = match permit {
         Ok(permit) => permit,
-        Err(exceeded) => return refuse(socket, client, exceeded, listener.implicit),
+        Err(exceeded) => return refuse_session(socket, client, exceeded, listener.implicit_tls),
     };
-    // Replies are small and waited for; we batch them ourselves.
+    // Disable Nagle's algorithm: the client waits for each small reply, and the session already
+    // batches its writes.
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(%error, %client, "the connection ended before it began");
         return;
     }
-    let session = begin(node.clone(), socket, peer, listener.implicit, permit);
+    let session = start_session(node.clone(), socket, peer, listener.implicit_tls, permit);
     sessions.spawn(session);
 }
 
 /// Counts the session against the per-source limit if the client's address is known.
-fn count(node: &Node, mut permit: Permit, peer: &PeerInfo) -> Result<Permit, Exceeded> {
-    if let Some(client) = peer.counted_address(node.address_source()) {
-        permit.count_for(client, node.settings().connections_per_source)?;
+fn count_against_source_limit(
+    node: &Node,
+    mut permit: SessionPermit,
+    peer: &PeerInfo,
+) -> Result<SessionPermit, ExceededLimit> {
+    if let Some(client) = peer.address_for_limits(node.address_source()) {
+        permit.count_for_source(client, node.settings().connections_per_source)?;
     }
     Ok(permit)
 }
 
-async fn begin(
+async fn start_session(
     node: Arc<Node>,
     mut socket: TcpStream,
     mut peer: PeerInfo,
     implicit: bool,
-    mut permit: Permit,
+    mut permit: SessionPermit,
 ) {
-    if peer.origin == Origin::Proxy {
-        let header = client::read_header(&mut socket, node.config.proxy_header_timeout);
+    if peer.origin == AddressOrigin::Proxy {
+        let header = client::read_proxy_header(&mut socket, node.config.proxy_header_timeout);
         let Some(header) = node.draining.run_until_cancelled(header).await else {
             return reply_and_close(socket, &Reply::shutting_down(), implicit);
         };
@@ -126,15 +131,15 @@ async fn begin(
                 peer.client = client;
                 // With chained proxies, the header may name another proxy.
                 if !node.proxies().contains(client.ip()) {
-                    peer.origin = Origin::Header;
+                    peer.origin = AddressOrigin::Header;
                 }
-                permit = match count(&node, permit, &peer) {
+                permit = match count_against_source_limit(&node, permit, &peer) {
                     Ok(permit) => permit,
-                    Err(exceeded) => return refuse(socket, client, exceeded, implicit),
+                    Err(exceeded) => return refuse_session(socket, client, exceeded, implicit),
                 };
             }
             Ok(Header::Nobody) => {}
-            Ok(Header::Local) => peer.origin = Origin::Probe,
+            Ok(Header::Local) => peer.origin = AddressOrigin::Probe,
             Err(error) => return reject_missing_header(socket, &peer, &error, implicit),
         }
     }
@@ -142,7 +147,7 @@ async fn begin(
     // Debug level is enough: user-facing log lines include the client themselves.
     let span = tracing::debug_span!("accept", client = %peer.client);
     let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
-    let _ = node.cut_off.run_until_cancelled(session).await;
+    let _ = node.abort_sessions.run_until_cancelled(session).await;
     drop(permit);
 }
 
@@ -155,7 +160,9 @@ async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implici
         // A TCP health check sends nothing.
         Ok(first) if first.is_empty() => return,
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return,
-        Ok(first) if proxy::begins_header(&first) => Err(io::Error::other(proxy::NOT_TRUSTED)),
+        Ok(first) if proxy::begins_header(&first) => {
+            Err(io::Error::other(proxy::UNTRUSTED_PROXY_MESSAGE))
+        }
         Ok(_) => tls::accept(config, socket, node.config.handshake_timeout).await,
         Err(error) => {
             metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
@@ -192,7 +199,7 @@ fn reject_missing_header(
     reply_and_close(socket, &Reply::proxy_header_missing(), silent);
 }
 
-fn refuse(socket: TcpStream, client: SocketAddr, exceeded: Exceeded, silent: bool) {
+fn refuse_session(socket: TcpStream, client: SocketAddr, exceeded: ExceededLimit, silent: bool) {
     metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
     tracing::info!(%client, limit = exceeded.as_str(), "SMTP session refused");
     reply_and_close(socket, &Reply::too_many_sessions(), silent);

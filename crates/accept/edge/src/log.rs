@@ -8,29 +8,29 @@ use smtp::server::{Commit, Rejection};
 use crate::client::PeerInfo;
 
 /// Maximum recipients listed in a log line. The total count is logged too.
-const RECIPIENTS_NAMED_MAX: usize = 10;
+const LOGGED_RECIPIENTS_MAX: usize = 10;
 
 /// Check results for a message's log line. Checks that did not run are omitted.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct CheckResults {
     pub spf: Option<&'static str>,
     pub dkim: Option<&'static str>,
     pub dmarc: Option<&'static str>,
     /// The first block list that lists the client.
     pub block_list: Option<String>,
-    /// The last milter that did not accept, and what it did.
+    /// Name and verdict of the last milter that did not accept the message.
     pub milter: Option<String>,
-    /// Why the message is held.
-    pub held: Option<String>,
+    /// The reason a milter gave for putting the message on hold in the queue.
+    pub hold_reason: Option<String>,
 }
 
-/// Writes the lines of one SMTP session.
-pub(crate) struct Log<'a> {
+/// Logger for the events of one SMTP session.
+pub(crate) struct SessionLog<'a> {
     pub peer: &'a PeerInfo,
     pub detail: AddressDetail,
 }
 
-impl Log<'_> {
+impl SessionLog<'_> {
     /// Logs a message that was queued and acknowledged with 250.
     pub fn accepted(
         &self,
@@ -38,7 +38,7 @@ impl Log<'_> {
         commit: &Commit,
         principal: Option<&str>,
         seconds: f64,
-        findings: &Findings,
+        findings: &CheckResults,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
@@ -55,7 +55,7 @@ impl Log<'_> {
             dmarc = findings.dmarc,
             block_list = findings.block_list.as_deref(),
             milter = findings.milter.as_deref(),
-            held = findings.held.as_deref().map(|reason| self.detail.redact(reason).to_string()),
+            held = findings.hold_reason.as_deref().map(|reason| self.detail.redact(reason).to_string()),
             seconds,
             "message accepted"
         );
@@ -68,7 +68,7 @@ impl Log<'_> {
         commit: &Commit,
         reply: &Reply,
         reason: &str,
-        findings: &Findings,
+        findings: &CheckResults,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
@@ -90,7 +90,7 @@ impl Log<'_> {
     }
 
     /// Logs a message that a milter discarded. The client got 250.
-    pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &Findings) {
+    pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &CheckResults) {
         let envelope = &commit.envelope;
         tracing::info!(
             %id,
@@ -106,7 +106,7 @@ impl Log<'_> {
     }
 
     /// Logs an append with an unknown outcome. The client got no reply.
-    pub fn unknown(&self, id: Ulid, commit: &Commit) {
+    pub fn append_outcome_unknown(&self, id: Ulid, commit: &Commit) {
         let envelope = &commit.envelope;
         tracing::warn!(
             %id,
@@ -152,7 +152,7 @@ impl Log<'_> {
     }
 
     /// Logs a command or message rejected by SMTP rules or a limit.
-    pub fn refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
+    pub fn command_refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
         tracing::info!(
             client = %self.peer.client.ip(),
             from = %self.detail.redact(&from.map(path).unwrap_or_default()),
@@ -164,7 +164,7 @@ impl Log<'_> {
 }
 
 fn recipients(envelope: &Envelope) -> String {
-    let named = envelope.recipients.iter().take(RECIPIENTS_NAMED_MAX);
+    let named = envelope.recipients.iter().take(LOGGED_RECIPIENTS_MAX);
     let named: Vec<String> = named.map(String::from).collect();
     named.join(", ")
 }

@@ -13,7 +13,8 @@ use sasl::{Secret, Verifier};
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
-/// Maximum verifiers per account: two, during password rotation.
+/// Maximum password verifiers (salted hashes) per account. An account has two during password
+/// rotation.
 const VERIFIERS_MAX: usize = 2;
 /// How long a correct password is cached. A check costs about three times the CPU of the rest of a
 /// TLS session, and many applications log in for each message.
@@ -23,9 +24,11 @@ const CACHE_ENTRIES_MAX: usize = 20_000;
 
 /// Login state shared by all sessions of a node.
 pub(crate) struct Logins {
-    /// Limits checks to half of the CPUs, so password guessing cannot stall mail.
+    /// Limits concurrent password checks to half the number of CPUs, so that password guessing
+    /// cannot stall mail.
     permits: Arc<Semaphore>,
-    /// Accounts with expensive verifiers wait here instead, so that they delay only each other.
+    /// Separate concurrency limit for accounts whose password hashes are slow to check, so that
+    /// they delay only each other.
     expensive_permits: Arc<Semaphore>,
     /// Cache of correct passwords, keyed by the HMAC of verifier and password. Entries for a
     /// removed verifier never match.
@@ -48,18 +51,21 @@ impl Logins {
         }
     }
 
-    /// The account's verifier that matches this password. A wrong password takes the same time
-    /// whether or not the account exists.
+    /// Returns the account's verifier that matches `password`, if any. A wrong password takes the
+    /// same time whether or not the account exists.
     ///
     /// # Errors
-    /// The check itself failed, which is a defect.
-    pub async fn check(
+    /// Fails if the task that checks the password fails, which is a bug.
+    pub async fn check_password(
         &self,
         account: Option<&Account>,
         password: Secret,
     ) -> Result<Option<Verifier>, JoinError> {
         let own = account.map_or(&[][..], |account| account.verifiers.as_slice());
-        let tags: Vec<[u8; 32]> = own.iter().map(|one| self.tag(one, &password)).collect();
+        let tags: Vec<[u8; 32]> = own
+            .iter()
+            .map(|one| self.cache_key(one, &password))
+            .collect();
         let is_right = |tag: &[u8; 32]| self.verified.lock().get(*tag, Instant::now()).is_some();
         if let Some(found) = tags.iter().position(is_right) {
             return Ok(Some(own[found].clone()));
@@ -94,9 +100,10 @@ impl Logins {
         }
     }
 
-    fn tag(&self, verifier: &Verifier, password: &Secret) -> [u8; 32] {
+    fn cache_key(&self, verifier: &Verifier, password: &Secret) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
-        // The text of a verifier ends with its length, so nothing need stand between the two.
+        // No separator is needed between the two inputs, because the text of a verifier has a
+        // well-defined end.
         context.update(verifier.to_string().as_bytes());
         context.update(password.expose().as_bytes());
         let mut tag = [0; 32];

@@ -18,12 +18,12 @@ pub(crate) struct MemoryBudget {
 #[derive(Debug)]
 pub(crate) struct MemoryReservation {
     budget: MemoryBudget,
-    held: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl MemoryBudget {
-    /// Creates a budget with room for at least one chunk besides buffered content (see `held.rs`).
-    /// Otherwise large messages could never pass.
+    /// Creates a budget of `size` bytes, raised to at least two chunks. Fully buffered content may
+    /// use half of the budget, and large messages need room for one chunk in the other half.
     pub fn new(size: usize) -> MemoryBudget {
         let size = size.max(2 * crate::append::CHUNK_BYTES_MAX);
         MemoryBudget {
@@ -37,10 +37,10 @@ impl MemoryBudget {
     }
 
     /// Returns an empty reservation.
-    pub fn share(&self) -> MemoryReservation {
+    pub fn empty_reservation(&self) -> MemoryReservation {
         MemoryReservation {
             budget: self.clone(),
-            held: None,
+            permit: None,
         }
     }
 }
@@ -48,7 +48,7 @@ impl MemoryBudget {
 impl MemoryReservation {
     /// Grows the reservation to `size` bytes without waiting. Returns false if too little is free.
     pub fn try_grow(&mut self, size: usize) -> bool {
-        let missing = self.missing(size);
+        let missing = self.missing_units(size);
         if missing == 0 {
             return true;
         }
@@ -61,7 +61,7 @@ impl MemoryReservation {
 
     /// Grows the reservation to `size` bytes, waiting for memory if necessary.
     pub async fn grow(&mut self, size: usize) {
-        let missing = self.missing(size);
+        let missing = self.missing_units(size);
         metrics::counter!("postroad_memory_waits_total").increment(1);
         // The semaphore is never closed.
         if let Ok(more) = self.budget.free.clone().acquire_many_owned(missing).await {
@@ -69,15 +69,15 @@ impl MemoryReservation {
         }
     }
 
-    fn missing(&self, size: usize) -> u32 {
-        let held = self.held.as_ref().map_or(0, |held| held.num_permits());
+    fn missing_units(&self, size: usize) -> u32 {
+        let held = self.permit.as_ref().map_or(0, |held| held.num_permits());
         size.div_ceil(ALLOCATION_UNIT).saturating_sub(held) as u32
     }
 
     fn add(&mut self, more: OwnedSemaphorePermit) {
-        match &mut self.held {
+        match &mut self.permit {
             Some(held) => held.merge(more),
-            None => self.held = Some(more),
+            None => self.permit = Some(more),
         }
     }
 }

@@ -6,7 +6,7 @@ use memchr::memmem;
 use milter::{Address, ChainResult, Milter, OnFailure, SessionInfo};
 use resource::{MilterAddress, MilterFailure, MilterSettings};
 
-use crate::forged;
+use crate::forged_results;
 use crate::outages::Outages;
 
 /// Runs milters and tracks their outages.
@@ -17,7 +17,7 @@ pub(crate) struct Milters {
 
 /// Returns the milters that apply to a message, in order. `submitted` is true if the client may
 /// relay.
-pub(crate) fn chain(declared: &[MilterSettings], submitted: bool) -> Vec<Milter> {
+pub(crate) fn applicable_milters(declared: &[MilterSettings], submitted: bool) -> Vec<Milter> {
     let milter = |declared: &MilterSettings| Milter {
         name: declared.name.to_string(),
         address: match &declared.address {
@@ -68,13 +68,13 @@ impl Milters {
 
 /// Removes our own `fields`, which were added for the milters, from a header block. Returns `None`
 /// if a milter changed them, in which case they stay.
-pub(crate) fn without_own(block: &[u8], fields: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn strip_own_fields(block: &[u8], fields: &[u8]) -> Option<Vec<u8>> {
     if fields.is_empty() {
         return None;
     }
     let is_whole = |&at: &usize| {
         let begins_line = at == 0 || block[at - 1] == b'\n';
-        begins_line && !forged::is_continuation_line(&block[at + fields.len()..])
+        begins_line && !forged_results::is_continuation_line(&block[at + fields.len()..])
     };
     let at = memmem::find_iter(block, fields).find(is_whole)?;
     Some([&block[..at], &block[at + fields.len()..]].concat())

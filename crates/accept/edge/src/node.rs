@@ -1,4 +1,4 @@
-//! What all SMTP sessions of an edge node share.
+//! State shared by all SMTP sessions of an edge node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::client::{AddressSource, PeerInfo};
 use crate::config::{Config, StartTlsPolicy};
 use crate::logins::Logins;
 use crate::milters::Milters;
-use crate::permit::Permits;
+use crate::permit::SessionLimiter;
 
 pub(crate) struct Node {
     pub config: Config,
@@ -28,21 +28,22 @@ pub(crate) struct Node {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     pub appender: Appender,
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
-    pub permits: Arc<Permits>,
-    /// Knows which recipients exist.
+    pub session_limiter: Arc<SessionLimiter>,
+    /// Checks whether recipients exist by querying their domain's mail servers.
     pub call_forward: CallForward,
-    /// Checks SPF, DKIM, DMARC and reverse names.
+    /// Checks SPF, DKIM, DMARC and reverse DNS.
     pub verifier: Verifier,
     pub block_lists: BlockLists,
     pub milters: Milters,
     /// Checks passwords.
     pub logins: Logins,
     /// Usage counted against the hourly sending limits.
-    pub hourly: Mutex<HourlyLimits>,
-    /// No new sessions; those that exist end at their next command.
+    pub hourly_limits: Mutex<HourlyLimits>,
+    /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
+    /// next command.
     pub draining: CancellationToken,
     /// Cancelled when the drain timeout expires. Aborts the remaining sessions.
-    pub cut_off: CancellationToken,
+    pub abort_sessions: CancellationToken,
 }
 
 impl Node {
@@ -61,23 +62,24 @@ impl Node {
         declared.unwrap_or_else(|| self.config.settings.clone())
     }
 
-    /// Where clients' addresses come from.
+    /// Returns where client addresses come from: the node's own setting, else the EdgePool's, else
+    /// the TCP connection.
     pub fn address_source(&self) -> AddressSource {
         self.config.client_address.unwrap_or_else(|| {
             let stated = self.settings().client_address;
-            AddressSource::Stated(stated.unwrap_or(ClientAddress::Connection))
+            AddressSource::Configured(stated.unwrap_or(ClientAddress::Connection))
         })
     }
 
-    /// Proxies that speak the PROXY protocol.
+    /// Returns the networks of trusted proxies that send PROXY protocol headers.
     pub fn proxies(&self) -> ProxyNetworks {
         let own = self.config.proxies.clone();
         own.unwrap_or_else(|| self.settings().proxies)
     }
 
     /// Returns the client address to match against network rules, or `None` if it is unknown.
-    pub fn own_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
-        let own = peer.own_address(self.address_source());
+    pub fn client_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
+        let own = peer.client_address(self.address_source());
         // The address may have become a trusted proxy since the session began.
         own.filter(|own| !self.proxies().contains(*own))
     }
@@ -95,7 +97,7 @@ impl Node {
     /// Returns the node's hostname under the current config.
     pub fn hostname(&self) -> Domain {
         let catalog = self.catalog.borrow();
-        let hostname = self.config.hostname.at_edge(catalog.as_deref());
+        let hostname = self.config.hostname.for_edge(catalog.as_deref());
         Domain::parse(hostname.name).unwrap_or_else(|_| Domain::localhost())
     }
 
@@ -120,7 +122,8 @@ impl Node {
     }
 
     /// Returns true if `domain` is the relay's hostname or a return path domain, and not an inbound
-    /// domain. Both need a postmaster: DSNs come from the relay's, whatever the pool's own name is.
+    /// domain. Both kinds need a postmaster address. DSNs are sent from the relay's hostname, even
+    /// if the pool has a different one.
     fn is_relay_domain(&self, domain: &Domain) -> bool {
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
@@ -171,12 +174,12 @@ impl Node {
     /// Builds the SMTP server config for a new session.
     pub fn smtp_config(&self, client: &policy::Client) -> Arc<smtp::server::Config> {
         let catalog = self.catalog();
-        let any_login = self.config.any_login.then_some(LoginOffer {
-            in_clear: true,
+        let any_login = self.config.accept_any_login.then_some(LoginOffer {
+            allows_plaintext: true,
             required: false,
-            tokens: false,
+            accepts_tokens: false,
         });
-        let logins = any_login.or_else(|| policy::offer(catalog.as_deref()?, client));
+        let logins = any_login.or_else(|| policy::login_offer(catalog.as_deref()?, client));
         let settings = self.settings();
         let mut config = smtp::server::Config::new(Host::Domain(self.hostname()));
         config.message_bytes_max = settings.message_size;
@@ -188,14 +191,15 @@ impl Node {
             let usable = Mechanism::ALL.into_iter();
             config.auth = AuthOffer {
                 mechanisms: usable
-                    .filter(|one| offer.tokens || !is_token(one))
+                    .filter(|one| offer.accepts_tokens || !is_token(one))
                     .collect(),
-                allow_plaintext: offer.in_clear,
+                allow_plaintext: offer.allows_plaintext,
                 required: offer.required,
             };
         }
-        if self.config.any_login {
-            // With SCRAM the server must prove that it knows the password.
+        if self.config.accept_any_login {
+            // Do not offer SCRAM when any password is accepted: it requires the server to prove
+            // that it knows the password.
             config.auth.mechanisms = vec![Mechanism::Plain, Mechanism::Login];
         }
         config.disabled_extensions = settings

@@ -9,69 +9,78 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Counts SMTP sessions by source.
 #[derive(Debug, Default)]
-pub(crate) struct Permits {
-    counts: Mutex<Counts>,
+pub(crate) struct SessionLimiter {
+    counts: Mutex<SessionCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct SessionCounts {
     total: usize,
     sources: HashMap<IpAddr, usize>,
 }
 
 /// The session limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exceeded {
+pub(crate) enum ExceededLimit {
     Total,
     Source,
 }
 
-impl Exceeded {
-    /// For metrics and logs.
+impl ExceededLimit {
+    /// Returns the label used in metrics and logs.
     pub fn as_str(self) -> &'static str {
         match self {
-            Exceeded::Total => "total",
-            Exceeded::Source => "source",
+            ExceededLimit::Total => "total",
+            ExceededLimit::Source => "source",
         }
     }
 }
 
-/// A slot for one SMTP session, released on drop.
+/// One SMTP session's count against the total and per-source session limits. Released on drop.
 #[derive(Debug)]
-pub(crate) struct Permit {
-    permits: Arc<Permits>,
+pub(crate) struct SessionPermit {
+    permits: Arc<SessionLimiter>,
     /// The source that the session is counted against.
     source: Option<IpAddr>,
 }
 
-impl Permits {
-    /// Acquires a session slot. The limit `total` may differ between calls.
-    pub fn take(self: &Arc<Permits>, total: usize) -> Result<Permit, Exceeded> {
+impl SessionLimiter {
+    /// Counts a new session, or fails if `total` sessions are already open. The limit `total` may
+    /// differ between calls.
+    pub fn try_acquire(
+        self: &Arc<SessionLimiter>,
+        total: usize,
+    ) -> Result<SessionPermit, ExceededLimit> {
         let mut counts = self.counts();
         if counts.total >= total {
-            return Err(Exceeded::Total);
+            return Err(ExceededLimit::Total);
         }
         counts.total += 1;
         metrics::gauge!("postroad_open_sessions").set(counts.total as f64);
-        Ok(Permit {
+        Ok(SessionPermit {
             permits: self.clone(),
             source: None,
         })
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
+    fn counts(&self) -> MutexGuard<'_, SessionCounts> {
         self.counts.lock()
     }
 }
 
-impl Permit {
-    /// Counts the session for its client, once it is known.
-    pub fn count_for(&mut self, client: IpAddr, per_source: usize) -> Result<(), Exceeded> {
+impl SessionPermit {
+    /// Counts the session against the limit for its client address, once that is known. Fails if
+    /// the source already has `per_source` sessions.
+    pub fn count_for_source(
+        &mut self,
+        client: IpAddr,
+        per_source: usize,
+    ) -> Result<(), ExceededLimit> {
         let source = source(client);
         let mut counts = self.permits.counts();
         let own = counts.sources.entry(source).or_default();
         if *own >= per_source {
-            return Err(Exceeded::Source);
+            return Err(ExceededLimit::Source);
         }
         *own += 1;
         drop(counts);
@@ -80,7 +89,7 @@ impl Permit {
     }
 }
 
-impl Drop for Permit {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
         let mut counts = self.permits.counts();
         counts.total -= 1;
@@ -97,7 +106,8 @@ impl Drop for Permit {
     }
 }
 
-/// One customer holds a /64 of IPv6 addresses (RFC 6177 section 2), so that is one source.
+/// Returns the key for per-source limits: an IPv4 address itself, or the /64 prefix of an IPv6
+/// address, because one customer holds a whole /64 (RFC 6177 section 2).
 pub(crate) fn source(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64)),
@@ -111,30 +121,30 @@ mod tests {
 
     #[test]
     fn permits_are_counted_per_source_and_released() {
-        let permits = Arc::new(Permits::default());
-        let take = |client: &str| -> Result<Permit, Exceeded> {
-            let mut permit = permits.take(3)?;
-            permit.count_for(client.parse().unwrap(), 2)?;
+        let permits = Arc::new(SessionLimiter::default());
+        let take = |client: &str| -> Result<SessionPermit, ExceededLimit> {
+            let mut permit = permits.try_acquire(3)?;
+            permit.count_for_source(client.parse().unwrap(), 2)?;
             Ok(permit)
         };
         let first = take("192.0.2.1").unwrap();
         let _second = take("::ffff:192.0.2.1").unwrap();
-        assert_eq!(take("192.0.2.1").unwrap_err(), Exceeded::Source);
+        assert_eq!(take("192.0.2.1").unwrap_err(), ExceededLimit::Source);
         let _third = take("2001:db8::1").unwrap();
-        assert_eq!(take("2001:db8:0:1::1").unwrap_err(), Exceeded::Total);
+        assert_eq!(take("2001:db8:0:1::1").unwrap_err(), ExceededLimit::Total);
         drop(first);
         let _fourth = take("2001:db8::2").unwrap();
         drop(_second);
         assert_eq!(
             take("2001:db8::3").unwrap_err(),
-            Exceeded::Source,
+            ExceededLimit::Source,
             "the same /64"
         );
         let _fifth = take("192.0.2.1").unwrap();
-        assert_eq!(permits.take(3).unwrap_err(), Exceeded::Total);
+        assert_eq!(permits.try_acquire(3).unwrap_err(), ExceededLimit::Total);
         drop(_fourth);
         assert!(
-            permits.take(3).is_ok(),
+            permits.try_acquire(3).is_ok(),
             "nobody's sessions count in all only"
         );
     }

@@ -3,22 +3,24 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Prefix of a version 2 header. No SMTP command or TLS record starts this way.
-const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Prefix of a version 1 header.
 const V1_PREFIX: &[u8] = b"PROXY ";
-/// Maximum length of a version 1 header, including CRLF (section 2.1).
+/// Maximum length in bytes of a version 1 PROXY header, including CRLF (section 2.1 of the PROXY
+/// protocol specification).
 const V1_BYTES_MAX: usize = 107;
-/// Length of the fixed part of a version 2 header (section 2.2).
+/// Length in bytes of the fixed part of a version 2 PROXY header (section 2.2 of the PROXY protocol
+/// specification).
 const V2_FIXED_BYTES: usize = 16;
-/// Length of two IPv6 addresses and two ports. The rest of a header, up to 65,535 bytes, is
-/// skipped.
+/// Length in bytes of two IPv6 addresses and two ports. The rest of a version 2 PROXY header, up to
+/// 65,535 bytes, is skipped.
 const ADDRESS_BYTES_MAX: usize = 36;
 
 const _: () = assert!(V2_FIXED_BYTES + ADDRESS_BYTES_MAX < V1_BYTES_MAX);
 
 /// Log message for a PROXY header from an untrusted peer. Such a header is not parsed, because
 /// anyone can forge one.
-pub(crate) const NOT_TRUSTED: &str = "the connection begins with a PROXY protocol header and does not come from a trusted proxy; \
+pub(crate) const UNTRUSTED_PROXY_MESSAGE: &str = "the connection begins with a PROXY protocol header and does not come from a trusted proxy; \
      if it is one, add its address to the EdgePool's proxyProtocol.trustedNetworks (--proxy-trusted-networks)";
 
 /// A parsed PROXY header.
@@ -34,7 +36,7 @@ pub(crate) enum Header {
 
 /// Why the input is not a valid PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum InvalidProxyHeader {
     #[error("the connection did not begin with a PROXY protocol header")]
     NoHeader,
     #[error(
@@ -45,16 +47,16 @@ pub(crate) enum Malformed {
         "the PROXY protocol header of version 1 has more than {} octets",
         V1_BYTES_MAX
     )]
-    LongLine,
+    V1LineTooLong,
     #[error("the PROXY protocol header has a version or command that does not exist: {0:#04x}")]
-    Command(u8),
+    UnknownCommand(u8),
     #[error("the PROXY protocol header of version 2 is too short for its addresses")]
     Short,
 }
 
 /// Returns true if the input starts like a PROXY header, which may be incomplete.
 pub(crate) fn begins_header(bytes: &[u8]) -> bool {
-    bytes.starts_with(V1_PREFIX) || bytes.starts_with(&SIGNATURE)
+    bytes.starts_with(V1_PREFIX) || bytes.starts_with(&V2_SIGNATURE)
 }
 
 /// Incremental PROXY header parser. Buffers at most [`V1_BYTES_MAX`] bytes.
@@ -71,7 +73,7 @@ impl Parser {
     ///
     /// # Errors
     /// Fails as soon as the input cannot become a valid header.
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Header>), Malformed> {
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Header>), InvalidProxyHeader> {
         for (taken, byte) in bytes.iter().enumerate() {
             if let Some((header, rest)) = self.rest {
                 let left = bytes.len() - taken;
@@ -90,14 +92,14 @@ impl Parser {
     }
 
     /// Tries to parse the buffer. Called after each byte.
-    fn try_parse(&mut self) -> Result<Option<Header>, Malformed> {
+    fn try_parse(&mut self) -> Result<Option<Header>, InvalidProxyHeader> {
         let buffer = &self.buffer[..];
         if buffer[0] == V1_PREFIX[0] {
-            return line(buffer);
+            return parse_v1_line(buffer);
         }
-        let known = buffer.len().min(SIGNATURE.len());
-        if buffer[..known] != SIGNATURE[..known] {
-            return Err(Malformed::NoHeader);
+        let known = buffer.len().min(V2_SIGNATURE.len());
+        if buffer[..known] != V2_SIGNATURE[..known] {
+            return Err(InvalidProxyHeader::NoHeader);
         }
         let Some(fixed) = buffer.first_chunk::<V2_FIXED_BYTES>() else {
             return Ok(None);
@@ -105,23 +107,24 @@ impl Parser {
         let (command, family) = (fixed[12], fixed[13]);
         let length = usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
         if !matches!(command, 0x20 | 0x21) {
-            return Err(Malformed::Command(command));
+            return Err(InvalidProxyHeader::UnknownCommand(command));
         }
-        // TCP over IPv4 and over IPv6; of all others only the length counts.
+        // Only TCP over IPv4 (0x11) and TCP over IPv6 (0x21) addresses are parsed. Any other
+        // address block is skipped.
         let addresses = match (command, family) {
             (0x21, 0x11) => 12,
             (0x21, 0x21) => ADDRESS_BYTES_MAX,
             _ => 0,
         };
         if length < addresses {
-            return Err(Malformed::Short);
+            return Err(InvalidProxyHeader::Short);
         }
         if buffer.len() < V2_FIXED_BYTES + addresses {
             return Ok(None);
         }
         let header = match command {
             0x20 => Header::Local,
-            _ => client(&buffer[V2_FIXED_BYTES..]),
+            _ => parse_v2_addresses(&buffer[V2_FIXED_BYTES..]),
         };
         let rest = length - addresses;
         self.rest = Some((header, rest));
@@ -131,7 +134,7 @@ impl Parser {
 
 /// Parses a version 2 address block: source and destination address, then source and destination
 /// port.
-fn client(addresses: &[u8]) -> Header {
+fn parse_v2_addresses(addresses: &[u8]) -> Header {
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let (ip, port): (IpAddr, u16) = match addresses.len() {
         12 => {
@@ -148,31 +151,36 @@ fn client(addresses: &[u8]) -> Header {
 }
 
 /// Parses a possibly incomplete version 1 header.
-fn line(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
+fn parse_v1_line(buffer: &[u8]) -> Result<Option<Header>, InvalidProxyHeader> {
     let known = buffer.len().min(V1_PREFIX.len());
     if buffer[..known] != V1_PREFIX[..known] {
-        return Err(Malformed::NoHeader);
+        return Err(InvalidProxyHeader::NoHeader);
     }
     let Some(line) = buffer.strip_suffix(b"\r\n") else {
         return match buffer {
-            [.., b'\n'] => Err(Malformed::Line),
-            _ if buffer.len() >= V1_BYTES_MAX => Err(Malformed::LongLine),
+            [.., b'\n'] => Err(InvalidProxyHeader::Line),
+            _ if buffer.len() >= V1_BYTES_MAX => Err(InvalidProxyHeader::V1LineTooLong),
             _ => Ok(None),
         };
     };
-    let words = std::str::from_utf8(&line[V1_PREFIX.len()..]).map_err(|_| Malformed::Line)?;
+    let words =
+        std::str::from_utf8(&line[V1_PREFIX.len()..]).map_err(|_| InvalidProxyHeader::Line)?;
     let words: Vec<&str> = words.split(' ').collect();
     let header = match words[..] {
-        // Whatever else stands there is to be ignored.
+        // The specification requires ignoring everything after `UNKNOWN`.
         ["UNKNOWN", ..] => Some(Header::Nobody),
-        ["TCP4", from, to, port, to_port] => source::<Ipv4Addr>(from, to, port, to_port),
-        ["TCP6", from, to, port, to_port] => source::<Ipv6Addr>(from, to, port, to_port),
+        ["TCP4", from, to, port, to_port] => {
+            parse_v1_addresses::<Ipv4Addr>(from, to, port, to_port)
+        }
+        ["TCP6", from, to, port, to_port] => {
+            parse_v1_addresses::<Ipv6Addr>(from, to, port, to_port)
+        }
         _ => None,
     };
-    header.map(Some).ok_or(Malformed::Line)
+    header.map(Some).ok_or(InvalidProxyHeader::Line)
 }
 
-fn source<A>(from: &str, to: &str, port: &str, to_port: &str) -> Option<Header>
+fn parse_v1_addresses<A>(from: &str, to: &str, port: &str, to_port: &str) -> Option<Header>
 where
     A: std::str::FromStr + Into<IpAddr>,
 {

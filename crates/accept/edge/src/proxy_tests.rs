@@ -4,13 +4,13 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A header of version 2 with whatever follows its fixed part.
-fn binary(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
+/// Builds a version 2 PROXY header with `rest` after its fixed part.
+fn v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
     let length = u16::try_from(rest.len()).unwrap().to_be_bytes();
-    [&SIGNATURE[..], &[command, family], &length, rest].concat()
+    [&V2_SIGNATURE[..], &[command, family], &length, rest].concat()
 }
 
-fn addresses(from: &str) -> Vec<u8> {
+fn v2_address_block(from: &str) -> Vec<u8> {
     let ports = [0x30, 0x39, 0, 25];
     match from.parse().unwrap() {
         IpAddr::V4(from) => [&from.octets()[..], &[192, 0, 2, 25], &ports].concat(),
@@ -18,28 +18,29 @@ fn addresses(from: &str) -> Vec<u8> {
     }
 }
 
-fn named(client: &str) -> Header {
+fn client_header(client: &str) -> Header {
     Header::Client(client.parse().unwrap())
 }
 
 /// Returns valid headers and their expected parse results.
 fn valid_headers() -> Vec<(Vec<u8>, Header)> {
-    let mapped = addresses("::ffff:192.0.2.1");
-    // What AWS puts behind the addresses (PP2_TYPE_AWS, 0xea), and room for a client's certificate.
-    let aws = [&addresses("192.0.2.1")[..], b"\xea\x00\x04\x01vpc"].concat();
-    let long = [&addresses("2001:db8::1")[..], &[0; 60_000]].concat();
+    let mapped = v2_address_block("::ffff:192.0.2.1");
+    // Headers with extra data after the addresses: an AWS TLV (`PP2_TYPE_AWS`, 0xea), and 60 kB as
+    // for a client certificate.
+    let aws = [&v2_address_block("192.0.2.1")[..], b"\xea\x00\x04\x01vpc"].concat();
+    let long = [&v2_address_block("2001:db8::1")[..], &[0; 60_000]].concat();
     vec![
         (
             b"PROXY TCP4 192.0.2.1 10.0.0.1 12345 25\r\n".into(),
-            named("192.0.2.1:12345"),
+            client_header("192.0.2.1:12345"),
         ),
         (
             b"PROXY TCP6 2001:db8::1 fd00::1 12345 25\r\n".into(),
-            named("[2001:db8::1]:12345"),
+            client_header("[2001:db8::1]:12345"),
         ),
         (
             b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:10.0.0.1 1 25\r\n".into(),
-            named("192.0.2.1:1"),
+            client_header("192.0.2.1:1"),
         ),
         (b"PROXY UNKNOWN\r\n".into(), Header::Nobody),
         (
@@ -47,27 +48,42 @@ fn valid_headers() -> Vec<(Vec<u8>, Header)> {
             Header::Nobody,
         ),
         (
-            binary(0x21, 0x11, &addresses("192.0.2.1")),
-            named("192.0.2.1:12345"),
+            v2_header(0x21, 0x11, &v2_address_block("192.0.2.1")),
+            client_header("192.0.2.1:12345"),
         ),
         (
-            binary(0x21, 0x21, &addresses("2001:db8::1")),
-            named("[2001:db8::1]:12345"),
+            v2_header(0x21, 0x21, &v2_address_block("2001:db8::1")),
+            client_header("[2001:db8::1]:12345"),
         ),
-        (binary(0x21, 0x21, &mapped), named("192.0.2.1:12345")),
-        (binary(0x21, 0x11, &aws), named("192.0.2.1:12345")),
-        (binary(0x21, 0x21, &long), named("[2001:db8::1]:12345")),
+        (
+            v2_header(0x21, 0x21, &mapped),
+            client_header("192.0.2.1:12345"),
+        ),
+        (
+            v2_header(0x21, 0x11, &aws),
+            client_header("192.0.2.1:12345"),
+        ),
+        (
+            v2_header(0x21, 0x21, &long),
+            client_header("[2001:db8::1]:12345"),
+        ),
         // AF_UNSPEC, a Unix socket and UDP carry no usable client address.
-        (binary(0x21, 0x00, b""), Header::Nobody),
-        (binary(0x21, 0x31, &[b'/'; 216]), Header::Nobody),
-        (binary(0x21, 0x12, &addresses("192.0.2.1")), Header::Nobody),
-        (binary(0x20, 0x00, b""), Header::Local),
-        (binary(0x20, 0x11, &addresses("192.0.2.1")), Header::Local),
+        (v2_header(0x21, 0x00, b""), Header::Nobody),
+        (v2_header(0x21, 0x31, &[b'/'; 216]), Header::Nobody),
+        (
+            v2_header(0x21, 0x12, &v2_address_block("192.0.2.1")),
+            Header::Nobody,
+        ),
+        (v2_header(0x20, 0x00, b""), Header::Local),
+        (
+            v2_header(0x20, 0x11, &v2_address_block("192.0.2.1")),
+            Header::Local,
+        ),
     ]
 }
 
 /// Feeds the input in pieces, cycling through `lengths`. Returns the header and its length.
-fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Malformed> {
+fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, InvalidProxyHeader> {
     let (mut parser, mut at) = (Parser::default(), 0);
     for length in lengths.iter().cycle() {
         let piece = &bytes[at..bytes.len().min(at + length)];
@@ -101,28 +117,52 @@ fn parser_consumes_exactly_the_header() {
 
 #[test]
 fn invalid_header_fails_at_first_bad_byte() {
-    let short = binary(0x21, 0x21, &addresses("192.0.2.1"));
+    let short = v2_header(0x21, 0x21, &v2_address_block("192.0.2.1"));
     let long = [b"PROXY UNKNOWN ".as_slice(), &[b'x'; 100]].concat();
-    let cases: [(&[u8], Malformed); 16] = [
-        (b"E", Malformed::NoHeader),
-        (b"PR0", Malformed::NoHeader),
-        (b"\x16\x03\x01", Malformed::NoHeader),
-        (b"\r\n\r\n\r", Malformed::NoHeader),
-        (b"PROXY TCP4 192.0.2.1 10.0.0.1 1 25\n", Malformed::Line),
-        (b"PROXY TCP4 192.0.2.1 10.0.0.1 1\r\n", Malformed::Line),
-        (b"PROXY TCP4  192.0.2.1 10.0.0.1 1 25\r\n", Malformed::Line),
-        (b"PROXY TCP4 2001:db8::1 fd00::1 1 25\r\n", Malformed::Line),
+    let cases: [(&[u8], InvalidProxyHeader); 16] = [
+        (b"E", InvalidProxyHeader::NoHeader),
+        (b"PR0", InvalidProxyHeader::NoHeader),
+        (b"\x16\x03\x01", InvalidProxyHeader::NoHeader),
+        (b"\r\n\r\n\r", InvalidProxyHeader::NoHeader),
+        (
+            b"PROXY TCP4 192.0.2.1 10.0.0.1 1 25\n",
+            InvalidProxyHeader::Line,
+        ),
+        (
+            b"PROXY TCP4 192.0.2.1 10.0.0.1 1\r\n",
+            InvalidProxyHeader::Line,
+        ),
+        (
+            b"PROXY TCP4  192.0.2.1 10.0.0.1 1 25\r\n",
+            InvalidProxyHeader::Line,
+        ),
+        (
+            b"PROXY TCP4 2001:db8::1 fd00::1 1 25\r\n",
+            InvalidProxyHeader::Line,
+        ),
         (
             b"PROXY TCP4 192.0.2.1 10.0.0.1 65536 25\r\n",
-            Malformed::Line,
+            InvalidProxyHeader::Line,
         ),
-        (b"PROXY TCP4 192.0.2.1 10.0.0.1 +1 25\r\n", Malformed::Line),
-        (b"PROXY tcp4 192.0.2.1 10.0.0.1 1 25\r\n", Malformed::Line),
-        (b"PROXY \xff\r\n", Malformed::Line),
-        (&long, Malformed::LongLine),
-        (&binary(0x11, 0x11, b""), Malformed::Command(0x11)),
-        (&binary(0x22, 0x11, b""), Malformed::Command(0x22)),
-        (&short, Malformed::Short),
+        (
+            b"PROXY TCP4 192.0.2.1 10.0.0.1 +1 25\r\n",
+            InvalidProxyHeader::Line,
+        ),
+        (
+            b"PROXY tcp4 192.0.2.1 10.0.0.1 1 25\r\n",
+            InvalidProxyHeader::Line,
+        ),
+        (b"PROXY \xff\r\n", InvalidProxyHeader::Line),
+        (&long, InvalidProxyHeader::V1LineTooLong),
+        (
+            &v2_header(0x11, 0x11, b""),
+            InvalidProxyHeader::UnknownCommand(0x11),
+        ),
+        (
+            &v2_header(0x22, 0x11, b""),
+            InvalidProxyHeader::UnknownCommand(0x22),
+        ),
+        (&short, InvalidProxyHeader::Short),
     ];
     for (bytes, error) in cases {
         assert_eq!(feed(bytes, &[bytes.len()]), Err(error), "{bytes:?}");
@@ -155,7 +195,7 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 1..300),
         lengths in prop::collection::vec(1..90_usize, 1..6),
     ) {
-        let begins: [&[u8]; 4] = [b"", V1_PREFIX, b"PROXY TCP4 ", &SIGNATURE];
+        let begins: [&[u8]; 4] = [b"", V1_PREFIX, b"PROXY TCP4 ", &V2_SIGNATURE];
         let bytes = [begins[begin], &bytes].concat();
         prop_assert_eq!(feed(&bytes, &lengths), feed(&bytes, &[bytes.len()]));
     }

@@ -21,9 +21,9 @@ impl QuotaReservation {
     /// # Errors
     /// Fails if the sender has reached its hourly limit.
     pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<QuotaReservation> {
-        node.hourly
+        node.hourly_limits
             .lock()
-            .take(&quota, recipients, Instant::now())?;
+            .charge(&quota, recipients, Instant::now())?;
         Ok(QuotaReservation {
             node,
             quota,
@@ -41,7 +41,10 @@ impl Drop for QuotaReservation {
     fn drop(&mut self) {
         // Zero means the charge was kept: a message always has a recipient.
         if self.recipients > 0 {
-            self.node.hourly.lock().refund(&self.quota, self.recipients);
+            self.node
+                .hourly_limits
+                .lock()
+                .refund(&self.quota, self.recipients);
         }
     }
 }

@@ -18,7 +18,8 @@ const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 /// Whether the node should get connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// The config is loaded, the queue was reached and the clock is accurate.
+    /// The node has loaded its config and reached the queue, and its clock is close to cluster
+    /// time.
     Ready,
     /// Not ready, with the reason for `/readyz` and the log.
     NotReady(String),
@@ -40,7 +41,10 @@ pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness
     // startup.
     let mut started = false;
     loop {
-        let now = evaluate_readiness(ReadinessInputs::now(&node, &topology.borrow_and_update()));
+        let now = evaluate_readiness(ReadinessInputs::collect(
+            &node,
+            &topology.borrow_and_update(),
+        ));
         let changed = readiness_tx.send_if_modified(|before| {
             let changed = *before != now;
             *before = now.clone();
@@ -79,7 +83,7 @@ struct ReadinessInputs {
 }
 
 impl ReadinessInputs {
-    fn now(node: &Node, view: &TopologyView) -> ReadinessInputs {
+    fn collect(node: &Node, view: &TopologyView) -> ReadinessInputs {
         ReadinessInputs {
             configured: node.catalog().is_some(),
             queue_reached: view.shards() > 0,
@@ -149,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_more_than_a_minute_off_is_not_ready() {
+    fn clock_skew_over_one_minute_makes_node_not_ready() {
         assert_eq!(readiness_text(true, true, Some(1_700_000_060_000)), "ready");
         let wrong = "this machine's clock is 61 s from cluster time; set it (NTP), the queue refuses ids from a wrong clock";
         assert_eq!(readiness_text(true, true, Some(1_700_000_061_000)), wrong);

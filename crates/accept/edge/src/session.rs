@@ -21,8 +21,8 @@ use tokio_util::either::Either;
 use crate::append::IncomingMessage;
 use crate::append_request::RecipientBudget;
 use crate::block_lists::BlockListHit;
-use crate::client::{Origin, PeerInfo};
-use crate::log::Log;
+use crate::client::{AddressOrigin, PeerInfo};
+use crate::log::SessionLog;
 use crate::node::Node;
 use crate::proxy;
 use crate::quota::QuotaReservation;
@@ -35,18 +35,18 @@ mod login;
 mod null_sender;
 
 /// Read buffer size, enough for a typical message in one system call.
-const READ_BYTES: usize = 32 << 10;
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// How long to wait for the client to close after our last reply.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A plaintext or TLS stream.
-type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// One SMTP session.
 pub(crate) struct SessionDriver {
     node: Arc<Node>,
-    socket: Wire,
+    socket: Transport,
     tls: Option<NegotiatedTls>,
     peer: PeerInfo,
     /// Settings of the listener that the client connected to.
@@ -64,7 +64,7 @@ pub(crate) struct SessionDriver {
     block_list_hits: Option<Vec<BlockListHit>>,
     transaction: Transaction,
     input: BytesMut,
-    /// Replies of one batch go out in one write (RFC 2920 section 3.2).
+    /// Pending replies. Replies to pipelined commands are sent in one write (RFC 2920 section 3.2).
     output: Vec<u8>,
     /// The client has sent data.
     received_input: bool,
@@ -82,14 +82,16 @@ struct Transaction {
     is_submission: bool,
     /// The client may relay with this return path, so it is not forged.
     owns_return_path: bool,
-    /// The combined verification modes of the recipients' domains.
-    modes: VerificationModes,
-    /// Verification in progress. Moved to the inspection plan when the content starts.
+    /// The combined DMARC verification modes (off, report or enforce) of the recipients' domains.
+    verification_modes: VerificationModes,
+    /// SPF, DKIM and DMARC verification in progress. Moved to the inspection plan when the content
+    /// starts.
     verification: Option<Box<Verification>>,
     /// The sender's hourly limits.
     quota: Option<Quota>,
     quota_reservation: Option<QuotaReservation>,
-    /// One entry per accepted recipient.
+    /// The tenant, class and principal under which each accepted recipient is queued, in RCPT
+    /// order.
     admissions: Vec<Admission>,
     /// The only recipient is a feedback (bounce or complaint) address.
     is_feedback: bool,
@@ -107,7 +109,7 @@ enum LoopExit {
 
 impl SessionDriver {
     pub fn new(node: Arc<Node>, socket: TcpStream, peer: PeerInfo) -> SessionDriver {
-        SessionDriver::with(node, Either::Left(socket), None, peer)
+        SessionDriver::from_stream(node, Either::Left(socket), None, peer)
     }
 
     /// Creates a session on an implicit TLS connection.
@@ -117,18 +119,18 @@ impl SessionDriver {
         tls: NegotiatedTls,
         peer: PeerInfo,
     ) -> SessionDriver {
-        SessionDriver::with(node, Either::Right(socket), Some(tls), peer)
+        SessionDriver::from_stream(node, Either::Right(socket), Some(tls), peer)
     }
 
-    fn with(
+    fn from_stream(
         node: Arc<Node>,
-        socket: Wire,
+        socket: Transport,
         tls: Option<NegotiatedTls>,
         peer: PeerInfo,
     ) -> SessionDriver {
         let client = policy::Client {
             listener: node.listener(&peer),
-            address: node.own_address(&peer),
+            address: node.client_address(&peer),
             tls: tls.is_some(),
             account: None,
         };
@@ -164,7 +166,7 @@ impl SessionDriver {
         let client = self.peer.client.ip();
         let ended = loop {
             match self.command_loop().await {
-                // Boxed, like logins and recipient checks, to keep each session's future small.
+                // Box the handshake future to keep each session's own future small.
                 Ok(LoopExit::StartTls) => match Box::pin(self.upgrade_to_tls()).await {
                     Ok(secured) => self = secured,
                     Err(error) => {
@@ -176,7 +178,7 @@ impl SessionDriver {
             }
         };
         // Health checks from load balancers and Kubernetes may disconnect abruptly.
-        let probe = !self.received_input || self.peer.origin == Origin::Probe;
+        let probe = !self.received_input || self.peer.origin == AddressOrigin::Probe;
         if let Err(error) = &ended
             && probe
         {
@@ -187,7 +189,8 @@ impl SessionDriver {
                 true => {
                     tracing::info!(%client, %error, "the connection was lost within a message; nothing of it was accepted")
                 }
-                // Health checks often disconnect this way.
+                // Log at debug level, because health checks often disconnect abruptly outside a
+                // message.
                 false => tracing::debug!(%error, "SMTP session ended with an error"),
             }
         }
@@ -213,7 +216,7 @@ impl SessionDriver {
     fn client(&self) -> policy::Client {
         policy::Client {
             listener: self.listener.clone(),
-            address: self.node.own_address(&self.peer),
+            address: self.node.client_address(&self.peer),
             tls: self.tls.is_some(),
             // A login can still be aborted after the password check, and STARTTLS resets it.
             account: self
@@ -223,8 +226,8 @@ impl SessionDriver {
         }
     }
 
-    fn log(&self) -> Log<'_> {
-        Log {
+    fn log(&self) -> SessionLog<'_> {
+        SessionLog {
             peer: &self.peer,
             detail: self.node.log_addresses(),
         }
@@ -236,9 +239,9 @@ impl SessionDriver {
         let mut timer = pin!(sleep_until(Instant::now().into()));
         loop {
             let output = self.smtp.drain();
-            for refused in self.smtp.refused() {
+            for refused in self.smtp.take_rejections() {
                 let from = self.transaction.return_path.as_ref();
-                self.log().refused(from, &refused);
+                self.log().command_refused(from, &refused);
             }
             match output {
                 Output::Write(bytes) => self.output.extend_from_slice(&bytes),
@@ -279,7 +282,7 @@ impl SessionDriver {
             .and_then(IncomingMessage::flush_deadline);
         let until = due.map_or(until, |due| due.min(until));
         timer.as_mut().reset(until.into());
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_BUFFER_BYTES);
         tokio::select! {
             read = self.socket.read_buf(&mut self.input), if self.smtp.wants_read() => {
                 match read {
@@ -310,7 +313,7 @@ impl SessionDriver {
     fn feed_input(&mut self) -> io::Result<()> {
         let first = !std::mem::replace(&mut self.received_input, true);
         if first && proxy::begins_header(&self.input) {
-            return Err(io::Error::other(proxy::NOT_TRUSTED));
+            return Err(io::Error::other(proxy::UNTRUSTED_PROXY_MESSAGE));
         }
         self.smtp.feed(self.input.split().freeze(), Instant::now());
         Ok(())
@@ -323,7 +326,7 @@ impl SessionDriver {
         if pause.is_zero() {
             return Ok(());
         }
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_BUFFER_BYTES);
         tokio::select! {
             read = self.socket.read_buf(&mut self.input) => {
                 if read? == 0 {
@@ -341,7 +344,8 @@ impl SessionDriver {
         if self.output.is_empty() {
             return Ok(());
         }
-        // A client that reads nothing must not hold the session longer than one that sends nothing.
+        // Time out the write, so that a client that never reads cannot keep the session open longer
+        // than an idle client.
         let written = timeout(smtp::limits::SERVER_TIMEOUT, async {
             self.socket.write_all(&self.output).await?;
             // TLS may still have buffered data.
@@ -368,6 +372,6 @@ impl SessionDriver {
             }
             io::Result::Ok(())
         };
-        timeout(LINGER, rest).await.unwrap_or(Ok(()))
+        timeout(LINGER_TIMEOUT, rest).await.unwrap_or(Ok(()))
     }
 }

@@ -1,22 +1,23 @@
-//! Routes messages that finish at about the same time to the same shard, so that they share frames
-//! and flushes, and one message's settle travels with the next one's append. Each such run picks a
-//! random shard.
+//! Routes messages that finish at about the same time to the same queue shard, so that they share
+//! RPC batches and disk flushes, and one message's delivery result is written with the next one's
+//! append. Each such run of messages picks a random shard.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Maximum messages per run: one Append frame.
+/// Maximum consecutive messages sent to the same shard. Equals the size of one Append RPC batch.
 const RUN_MESSAGES_MAX: u32 = 32;
-/// Queue items that a delivery node leases for a next hop with 20 connections. Each shard hands out
-/// only its share at once, so a longer run would leave connections idle.
-const NEXT_HOP_ITEMS: u32 = 160;
-/// Maximum duration of a run. A slow shard thus delays few messages, and light traffic spreads
-/// across shards message by message.
+/// Number of queue items that a delivery node leases at once for a next hop with 20 connections.
+/// Each shard supplies only an equal part of them, so sending more consecutive messages to one
+/// shard would leave connections idle.
+const LEASED_ITEMS_PER_NEXT_HOP: u32 = 160;
+/// Maximum time for which consecutive messages go to the same shard. A slow shard thus delays few
+/// messages, and light traffic spreads across shards message by message.
 const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// Assigns consecutive messages to the same shard. Clones share the current run.
+/// Assigns runs of consecutive messages to the same shard. Clones share the current run.
 #[derive(Clone, Default)]
 pub(crate) struct ShardRuns(Arc<Mutex<Option<Run>>>);
 
@@ -29,9 +30,9 @@ struct Run {
 impl ShardRuns {
     /// Returns the random bits for a message id, with the last byte, which selects the shard,
     /// replaced by the current run's.
-    pub fn join(&self, random: u128, shards: u32, now: Instant) -> u128 {
+    pub fn assign_shard(&self, random: u128, shards: u32, now: Instant) -> u128 {
         let mut run = self.0.lock();
-        let max_messages = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);
+        let max_messages = (LEASED_ITEMS_PER_NEXT_HOP / shards.max(1)).min(RUN_MESSAGES_MAX);
         run.take_if(|run| run.messages >= max_messages || now >= run.until);
         let run = run.get_or_insert(Run {
             shard_byte: random as u8,
@@ -50,20 +51,20 @@ mod tests {
     #[test]
     fn run_ends_by_count_or_time_and_sets_only_last_byte() {
         let (runs, start) = (ShardRuns::default(), Instant::now());
-        assert_eq!(runs.join(0xa01, 4, start), 0xa01);
+        assert_eq!(runs.assign_shard(0xa01, 4, start), 0xa01);
         for _ in 1..RUN_MESSAGES_MAX {
-            assert_eq!(runs.join(0xb02, 4, start), 0xb01);
+            assert_eq!(runs.assign_shard(0xb02, 4, start), 0xb01);
         }
-        assert_eq!(runs.join(0xc03, 4, start), 0xc03);
-        assert_eq!(runs.join(0xd04, 4, start + RUN_TIME_MAX / 2), 0xd03);
-        assert_eq!(runs.join(0xe05, 4, start + RUN_TIME_MAX), 0xe05);
+        assert_eq!(runs.assign_shard(0xc03, 4, start), 0xc03);
+        assert_eq!(runs.assign_shard(0xd04, 4, start + RUN_TIME_MAX / 2), 0xd03);
+        assert_eq!(runs.assign_shard(0xe05, 4, start + RUN_TIME_MAX), 0xe05);
     }
 
     #[test]
     fn run_length_is_limited_by_shard_count() {
         for (shards, expected) in [(1, 32), (16, 10), (256, 1)] {
             let (runs, now) = (ShardRuns::default(), Instant::now());
-            let in_first = (1..100).filter(|random| runs.join(*random, shards, now) == 1);
+            let in_first = (1..100).filter(|random| runs.assign_shard(*random, shards, now) == 1);
             assert_eq!(in_first.count(), expected, "{shards} shards");
         }
     }

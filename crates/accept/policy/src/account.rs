@@ -9,22 +9,22 @@ use resource::{Account, AuthUse, Catalog};
 use crate::{Client, Refusal, Verdict};
 
 /// Maximum number of allowed senders listed in a rejection.
-const SENDERS_NAMED_MAX: usize = 3;
+const LISTED_SENDERS_MAX: usize = 3;
 
 /// The AUTH options offered to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginOffer {
     /// AUTH is allowed without TLS.
-    pub in_clear: bool,
+    pub allows_plaintext: bool,
     /// AUTH is required before sending mail.
     pub required: bool,
     /// Bearer tokens are accepted.
-    pub tokens: bool,
+    pub accepts_tokens: bool,
 }
 
 /// Returns the AUTH options for a client, or `None` if AUTH is off, or is optional and no accounts
 /// exist.
-pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
+pub fn login_offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     let listener = &client.listener;
     let required = match listener.auth {
         AuthUse::Off => return None,
@@ -35,9 +35,9 @@ pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     let mut networks = listener.cleartext_login_networks.iter();
     let own = client.address;
     Some(LoginOffer {
-        in_clear: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
+        allows_plaintext: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
         required,
-        tokens: catalog.token_issuer().is_some(),
+        accepts_tokens: catalog.token_issuer().is_some(),
     })
 }
 
@@ -46,7 +46,7 @@ pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
 ///
 /// # Errors
 /// 535 5.7.13 for a suspended account, otherwise 535 5.7.8.
-pub fn login(client: &Client, password_ok: bool) -> Verdict {
+pub fn check_login(client: &Client, password_ok: bool) -> Verdict {
     let reason = match &client.account {
         None => "no account has this username",
         Some(account) if password_ok => return may_log_in(account, client),
@@ -101,20 +101,28 @@ pub(crate) fn current_account<'a>(
     }
 }
 
-/// See [`crate::sender`].
-pub(crate) fn owns_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
+/// Checks that a logged-in client's account may use the MAIL FROM address. Implements
+/// [`crate::sender`].
+pub(crate) fn check_account_sender(
+    catalog: &Catalog,
+    client: &Client,
+    sender: &ReversePath,
+) -> Verdict {
     let Some(account) = current_account(catalog, client)? else {
         return Ok(());
     };
     match sender {
         // Applications send DSNs with the null sender. The From field is checked instead.
         ReversePath::Null => Ok(()),
-        ReversePath::Mailbox(address) => owns(account, address, Reply::sender_not_owned()),
+        ReversePath::Mailbox(address) => {
+            check_address_allowed(account, address, Reply::sender_not_owned())
+        }
     }
 }
 
-/// See [`crate::content`].
-pub(crate) fn owns_authors(
+/// Checks that a logged-in client's account may use the addresses in the From and Sender fields.
+/// Implements [`crate::check_authors`].
+pub(crate) fn check_account_authors(
     catalog: &Catalog,
     client: &Client,
     authors: Result<&Authors, &AuthorError>,
@@ -127,15 +135,15 @@ pub(crate) fn owns_authors(
     })?;
     authors
         .all()
-        .try_for_each(|author| owns(account, author, Reply::author_not_owned()))
+        .try_for_each(|author| check_address_allowed(account, author, Reply::author_not_owned()))
 }
 
-fn owns(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {
+fn check_address_allowed(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {
     if account.may_send_as(address) {
         return Ok(());
     }
     let mut senders = account.senders().map(ToString::to_string);
-    let mut own: Vec<String> = senders.by_ref().take(SENDERS_NAMED_MAX).collect();
+    let mut own: Vec<String> = senders.by_ref().take(LISTED_SENDERS_MAX).collect();
     own.extend(senders.next().map(|_| "...".into()));
     let reason = format!(
         "{} may not send as {address}, but as {}",

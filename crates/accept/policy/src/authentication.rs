@@ -4,9 +4,9 @@
 use message::{Mailbox, Reply};
 use resource::{Catalog, Verification};
 
-use crate::{Refusal, Verdict, feedback};
+use crate::{Refusal, Verdict, feedback_admission};
 
-/// The combined verification modes of a message's recipients.
+/// The combined DMARC verification modes (off, report or enforce) of a message's recipients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerificationModes {
     /// At least one recipient wants verification.
@@ -23,7 +23,7 @@ impl VerificationModes {
     /// adding the postmaster. Neither do feedback addresses, which anyone can invent and which are
     /// verified by the signature in the address.
     pub fn add(&mut self, catalog: &Catalog, recipient: &Mailbox) {
-        if feedback(catalog, recipient).is_some() {
+        if feedback_admission(catalog, recipient).is_some() {
             return;
         }
         let inbound = catalog.inbound(recipient.destination().as_str());
@@ -57,7 +57,7 @@ pub enum Disposition<'a> {
     Quarantine,
     /// DMARC fails and the message should be rejected.
     Reject {
-        /// The domain of From, as A-labels.
+        /// The domain of the From address, in ASCII (IDNA A-labels).
         domain: &'a str,
     },
 }
@@ -70,7 +70,7 @@ pub enum Disposition<'a> {
 ///
 /// # Errors
 /// 550 5.7.1 (RFC 9989 section 7.2).
-pub fn authentication(modes: VerificationModes, disposition: Disposition<'_>) -> Verdict {
+pub fn check_dmarc(modes: VerificationModes, disposition: Disposition<'_>) -> Verdict {
     let (Disposition::Reject { domain }, true) = (disposition, modes.enforces()) else {
         return Ok(());
     };

@@ -24,8 +24,13 @@ pub fn is_token(password: &str) -> bool {
 ///
 /// # Errors
 /// 535 5.7.8.
-pub fn bearer(catalog: &Catalog, username: &str, token: &str, now: u64) -> Verdict<Arc<Account>> {
-    let found = account_of(catalog, username, token, now);
+pub fn authenticate_bearer(
+    catalog: &Catalog,
+    username: &str,
+    token: &str,
+    now: u64,
+) -> Verdict<Arc<Account>> {
+    let found = account_for_token(catalog, username, token, now);
     found.map_err(|error| Refusal::new(Reply::auth_failed(), error.to_string()))
 }
 
@@ -44,7 +49,7 @@ enum BearerError {
     OtherUsername { account: String },
 }
 
-fn account_of(
+fn account_for_token(
     catalog: &Catalog,
     username: &str,
     token: &str,

@@ -1,9 +1,9 @@
 //! Delays replies to failed logins to slow down password guessing.
 //!
 //! Only failures are delayed, so an attacker cannot lock out a client that has the password. A
-//! delayed session keeps its slot, so the session limit bounds parallel guesses per source. The
-//! edge gives one username at most half of those slots ([`FailedLogins::waiting`]), so other
-//! accounts can still log in.
+//! delayed session still counts against the per-source session limit, which therefore bounds
+//! parallel guesses. The edge lets one username occupy at most half of that limit
+//! ([`FailedLogins::delayed_sessions`]), so other accounts can still log in.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use crate::RecentCache;
 
 /// Delay after the first failure, too short for a person to notice.
-const DELAY_FIRST: Duration = Duration::from_millis(250);
+const INITIAL_DELAY: Duration = Duration::from_millis(250);
 /// Maximum delay. Below the shortest client timeouts, about 30 seconds.
 const DELAY_MAX: Duration = Duration::from_secs(16);
 /// Distinct usernames that a source may fail with before their number adds a delay. Allows for
 /// several applications behind one address.
-const NAMES_FREE: u32 = 8;
+const UNDELAYED_USERNAMES_MAX: u32 = 8;
 /// Failures are forgotten after this time without another one.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Maximum tracked username and source entries, about 10 MiB.
@@ -46,7 +46,12 @@ impl Default for FailedLogins {
 impl FailedLogins {
     /// Records a failed login and returns how long to delay the reply. `source` is the client's
     /// address, if known.
-    pub fn add(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> Duration {
+    pub fn record_failure(
+        &mut self,
+        username: &str,
+        source: Option<IpAddr>,
+        now: Instant,
+    ) -> Duration {
         let name = username_key(username);
         let failures = self
             .counts
@@ -57,7 +62,7 @@ impl FailedLogins {
         if failures == 1 {
             *names = names.saturating_add(1);
         }
-        let wait = delay(failures).max(delay(names.saturating_sub(NAMES_FREE)));
+        let wait = delay(failures).max(delay(names.saturating_sub(UNDELAYED_USERNAMES_MAX)));
         let due = self.due.get_or_default((source, name), now);
         due.retain(|at| *at > now);
         due.push(now + wait);
@@ -65,7 +70,12 @@ impl FailedLogins {
     }
 
     /// Returns how many sessions from this source are waiting on a delayed reply for this username.
-    pub fn waiting(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> usize {
+    pub fn delayed_sessions(
+        &mut self,
+        username: &str,
+        source: Option<IpAddr>,
+        now: Instant,
+    ) -> usize {
         let due = self.due.get((source, username_key(username)), now);
         due.map_or(0, |due| due.iter().filter(|at| **at > now).count())
     }
@@ -79,7 +89,7 @@ fn username_key(username: &str) -> Box<str> {
 /// Returns the exponential backoff for a number of failures.
 fn delay(failures: u32) -> Duration {
     match failures.checked_sub(1) {
-        Some(further) => DELAY_FIRST
+        Some(further) => INITIAL_DELAY
             .saturating_mul(2_u32.saturating_pow(further))
             .min(DELAY_MAX),
         None => Duration::ZERO,
@@ -98,15 +108,28 @@ mod tests {
     #[test]
     fn delay_grows_per_username_and_source() {
         let (mut failed, now) = (FailedLogins::default(), now());
-        let mut tries = || failed.add("ann@shop", source(1), now).as_millis();
+        let mut tries = || {
+            failed
+                .record_failure("ann@shop", source(1), now)
+                .as_millis()
+        };
         let waits: Vec<u128> = (0..8).map(|_| tries()).collect();
         assert_eq!(waits, [250, 500, 1000, 2000, 4000, 8000, 16000, 16000]);
-        assert_eq!(failed.add("ANN@shop", source(1), now), DELAY_MAX);
-        assert_eq!(failed.add("ann@shop", source(2), now), DELAY_FIRST);
-        assert_eq!(failed.add("bob@shop", source(1), now), DELAY_FIRST);
-        assert_eq!(failed.add("ann@shop", None, now), DELAY_FIRST);
+        assert_eq!(failed.record_failure("ANN@shop", source(1), now), DELAY_MAX);
+        assert_eq!(
+            failed.record_failure("ann@shop", source(2), now),
+            INITIAL_DELAY
+        );
+        assert_eq!(
+            failed.record_failure("bob@shop", source(1), now),
+            INITIAL_DELAY
+        );
+        assert_eq!(failed.record_failure("ann@shop", None, now), INITIAL_DELAY);
         let later = now + 2 * FORGET_AFTER;
-        assert_eq!(failed.add("ann@shop", source(1), later), DELAY_FIRST);
+        assert_eq!(
+            failed.record_failure("ann@shop", source(1), later),
+            INITIAL_DELAY
+        );
     }
 
     #[test]
@@ -114,9 +137,12 @@ mod tests {
         let (mut failed, now) = (FailedLogins::default(), now());
         let mut longest = Duration::ZERO;
         for n in 0..100 {
-            longest = failed.add(&format!("user{n}"), source(1), now);
+            longest = failed.record_failure(&format!("user{n}"), source(1), now);
         }
         assert_eq!(longest, DELAY_MAX);
-        assert_eq!(failed.add("user1", source(2), now), DELAY_FIRST);
+        assert_eq!(
+            failed.record_failure("user1", source(2), now),
+            INITIAL_DELAY
+        );
     }
 }

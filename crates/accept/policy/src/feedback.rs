@@ -10,11 +10,12 @@ use crate::Admission;
 /// Mail class that separates feedback from the tenant's own mail in reporting and webhooks.
 const CLASS: &str = "feedback";
 
-/// RCPT: the admission of mail to a feedback address of a return path domain; `None` for any other
-/// recipient.
+/// Returns the tenant and class for mail to a feedback (bounce or complaint) address of a return
+/// path domain, or `None` for any other recipient.
 ///
-/// It names no principal, so the mail is never signed.
-pub fn feedback(catalog: &Catalog, recipient: &Mailbox) -> Option<Admission> {
+/// The admission has no principal (submitting account or network), so the mail is never
+/// DKIM-signed.
+pub fn feedback_admission(catalog: &Catalog, recipient: &Mailbox) -> Option<Admission> {
     if !is_feedback_address(recipient) {
         return None;
     }

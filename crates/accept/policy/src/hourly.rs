@@ -23,17 +23,17 @@ pub struct Quota {
     pub messages: Option<u32>,
     /// Recipients per hour, or `None` for no limit.
     pub recipients: Option<u32>,
-    /// Edge nodes that share the limits; at least one.
+    /// Number of edge nodes among which the limits are divided equally. At least one.
     pub edges: u32,
 }
 
-/// The limits that hold for mail from `sender`, if there are any.
+/// Returns the hourly limits that apply to mail from `sender`, if there are any.
 ///
-/// For the null sender without a login they depend on From: see [`crate::null_sender`] and
-/// [`network_quota`].
+/// For the null sender without a login, the limits depend on the From field: see
+/// [`crate::null_sender_principal`] and [`network_quota`].
 ///
 /// # Errors
-/// As [`crate::sender`], if the account has changed since the login.
+/// Fails like [`crate::sender`] if the account has changed since the login.
 pub fn quota(
     catalog: &Catalog,
     client: &Client,
@@ -52,11 +52,12 @@ pub fn quota(
     let (Some(address), Some(sender)) = (client.address, sender.mailbox()) else {
         return Ok(None);
     };
-    let principal = catalog.outbound_for(address, Some(sender.destination().as_str()));
+    let principal = catalog.outbound_principal(address, Some(sender.destination().as_str()));
     Ok(principal.and_then(|principal| network_quota(principal, edges)))
 }
 
-/// The limits that the networks of a domain share, if there are any.
+/// Returns the hourly limits shared by all networks that may send for the principal's domain, if
+/// there are any.
 pub fn network_quota(principal: &Principal, edges: u32) -> Option<Quota> {
     let quota = Quota {
         owner: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
@@ -77,7 +78,7 @@ impl Quota {
 /// weighted by the number of edges.
 #[derive(Debug, Default)]
 pub struct HourlyLimits {
-    sent: HashMap<Arc<str>, Usage>,
+    usage: HashMap<Arc<str>, Usage>,
 }
 
 /// Quota that was used and has not yet refilled.
@@ -120,8 +121,8 @@ impl HourlyLimits {
     pub fn check(&self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
         let sent = self.sent(quota, now);
         let fits = |sent: f64, more: f64, limit: Option<u32>| {
-            // An unused share may be overdrawn, or a message that is larger than a share would
-            // never pass.
+            // If this edge has used none of its share of the limit, let the message exceed that
+            // share. Otherwise a message with more recipients than the share could never be sent.
             let weight = if sent > 0.0 { quota.edges } else { 1 };
             limit.is_none_or(|limit| sent + more * f64::from(weight) <= f64::from(limit))
         };
@@ -150,25 +151,26 @@ impl HourlyLimits {
     ///
     /// # Errors
     /// As [`HourlyLimits::check`].
-    pub fn take(&mut self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
+    pub fn charge(&mut self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
         self.check(quota, recipients, now)?;
         let mut sent = self.sent(quota, now);
         let edges = f64::from(quota.edges);
         sent.messages += edges;
         sent.recipients += recipients as f64 * edges;
-        if !self.sent.contains_key(&quota.owner) {
-            // Even an overdrawn share has refilled after one hour per edge.
+        if !self.usage.contains_key(&quota.owner) {
+            // Evict idle entries. Even usage above this edge's share of the limit has refilled
+            // after one hour per edge.
             let is_recent =
                 |sent: &Usage| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
-            self.sent.retain(|_, sent| is_recent(sent));
+            self.usage.retain(|_, sent| is_recent(sent));
         }
-        self.sent.insert(quota.owner.clone(), sent);
+        self.usage.insert(quota.owner.clone(), sent);
         Ok(())
     }
 
     /// Refunds a charged message that was not accepted after all.
     pub fn refund(&mut self, quota: &Quota, recipients: usize) {
-        if let Some(sent) = self.sent.get_mut(&quota.owner) {
+        if let Some(sent) = self.usage.get_mut(&quota.owner) {
             let edges = f64::from(quota.edges);
             sent.messages = (sent.messages - edges).max(0.0);
             sent.recipients = (sent.recipients - recipients as f64 * edges).max(0.0);
@@ -176,7 +178,7 @@ impl HourlyLimits {
     }
 
     fn sent(&self, quota: &Quota, now: Instant) -> Usage {
-        let sent = self.sent.get(&quota.owner).copied();
+        let sent = self.usage.get(&quota.owner).copied();
         sent.map_or(Usage::zero(now), |sent| sent.at(quota, now))
     }
 }
@@ -196,17 +198,17 @@ mod tests {
     }
 
     #[test]
-    fn each_edge_has_an_equal_share_and_pays_back_what_it_overdraws() {
+    fn limit_is_split_between_edges_and_overdraft_is_repaid() {
         let (mut limits, start) = (HourlyLimits::default(), now());
         let ann = Quota {
             edges: 4,
             ..quota("account ann")
         };
-        let taken = (0..60).filter(|_| limits.take(&ann, 1, start).is_ok());
+        let taken = (0..60).filter(|_| limits.charge(&ann, 1, start).is_ok());
         assert_eq!(taken.count(), 15);
-        assert_eq!(limits.take(&ann, 100, start + HOUR), Ok(()));
-        assert!(limits.take(&ann, 1, start + 4 * HOUR).is_err());
-        assert_eq!(limits.take(&ann, 1, start + 5 * HOUR), Ok(()));
+        assert_eq!(limits.charge(&ann, 100, start + HOUR), Ok(()));
+        assert!(limits.charge(&ann, 1, start + 4 * HOUR).is_err());
+        assert_eq!(limits.charge(&ann, 1, start + 5 * HOUR), Ok(()));
     }
 
     #[test]
@@ -214,16 +216,20 @@ mod tests {
         let (mut limits, start) = (HourlyLimits::default(), now());
         let (ann, bob) = (quota("account ann"), quota("account bob"));
         for _ in 0..60 {
-            assert_eq!(limits.take(&ann, 1, start), Ok(()));
+            assert_eq!(limits.charge(&ann, 1, start), Ok(()));
         }
-        let refusal = limits.take(&ann, 1, start).unwrap_err();
+        let refusal = limits.charge(&ann, 1, start).unwrap_err();
         assert_eq!(
             refusal.reply().to_string(),
             "451 4.7.1 the limit of 60 messages an hour is reached for account ann; try again later"
         );
-        assert_eq!(limits.take(&bob, 1, start), Ok(()), "others go on");
+        assert_eq!(limits.charge(&bob, 1, start), Ok(()), "others go on");
         let minutes = |n: u64| start + Duration::from_secs(60 * n);
-        let mut taken = |at| (0..60).filter(|_| limits.take(&ann, 1, at).is_ok()).count();
+        let mut taken = |at| {
+            (0..60)
+                .filter(|_| limits.charge(&ann, 1, at).is_ok())
+                .count()
+        };
         assert_eq!(taken(minutes(10)), 10);
         assert_eq!(taken(minutes(10)), 0);
         assert_eq!(taken(minutes(80)), 60);
@@ -234,21 +240,21 @@ mod tests {
         let (mut limits, now) = (HourlyLimits::default(), now());
         let ann = quota("account ann");
         assert!(limits.check(&ann, 101, now).is_err());
-        assert_eq!(limits.take(&ann, 99, now), Ok(()));
-        let refusal = limits.take(&ann, 2, now).unwrap_err();
+        assert_eq!(limits.charge(&ann, 99, now), Ok(()));
+        let refusal = limits.charge(&ann, 2, now).unwrap_err();
         assert!(refusal.reason.contains("100 recipients"), "{refusal:?}");
         limits.refund(&ann, 99);
-        assert_eq!(limits.take(&ann, 100, now), Ok(()));
+        assert_eq!(limits.charge(&ann, 100, now), Ok(()));
     }
 
     #[test]
     fn idle_entries_are_evicted_after_an_hour() {
         let (mut limits, now) = (HourlyLimits::default(), now());
         for n in 0..10 {
-            let _ = limits.take(&quota(&n.to_string()), 1, now);
+            let _ = limits.charge(&quota(&n.to_string()), 1, now);
         }
-        assert_eq!(limits.sent.len(), 10);
-        let _ = limits.take(&quota("later"), 1, now + HOUR);
-        assert_eq!(limits.sent.len(), 1);
+        assert_eq!(limits.usage.len(), 10);
+        let _ = limits.charge(&quota("later"), 1, now + HOUR);
+        assert_eq!(limits.usage.len(), 1);
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! | stage | function | decides |
 //! |---|---|---|
-//! | connect | [`connect`] | whether the client may connect, and may relay without a login |
-//! | AUTH | [`offer`], [`bearer()`], [`login`] | whether AUTH is offered, which account a token belongs to, and whether the account may log in |
-//! | MAIL | [`sender`] | whether the client may use the sender address |
-//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`recipient_exists`] | whether the recipient is accepted, and for which tenant |
-//! | end of content | [`content`], [`authentication()`], [`priority`] | whether the client may use the author addresses, DMARC enforcement, and message priority |
-//! | between tenants | [`is_external_to`], [`proves_authors`], [`null_sender`] | which tenant a client or null-sender mail belongs to |
+//! | connect | [`check_connection`] | whether the client may connect, and may relay without a login |
+//! | AUTH | [`login_offer`], [`authenticate_bearer()`], [`check_login`] | whether AUTH is offered, which account a token belongs to, and whether the account may log in |
+//! | MAIL | [`check_sender`] | whether the client may use the sender address |
+//! | RCPT | [`feedback_admission()`], [`admit_recipient`], [`check_source_routing`], [`recipient_exists`] | whether the recipient is accepted, and for which tenant |
+//! | end of content | [`check_authors`], [`check_dmarc()`], [`effective_priority`] | whether the client may use the author addresses, DMARC enforcement, and message priority |
+//! | between tenants | [`is_external_to`], [`is_authorized_for_authors`], [`null_sender_principal`] | which tenant a client or null-sender mail belongs to |
 //!
 //! Each has the form `fn(&Catalog, &Client, input) -> Verdict<T>`, minus unused arguments.
 //! [`Client`] holds the session state. A verdict accepts (`Ok`, with an [`Admission`] per
@@ -40,15 +40,19 @@ mod verdict;
 #[cfg(test)]
 mod tests;
 
-pub use account::{LoginOffer, login, offer};
-pub use authentication::{Disposition, VerificationModes, authentication};
-pub use bearer::{bearer, is_token};
+pub use account::{LoginOffer, check_login, login_offer};
+pub use authentication::{Disposition, VerificationModes, check_dmarc};
+pub use bearer::{authenticate_bearer, is_token};
 pub use failed_logins::FailedLogins;
-pub use feedback::feedback;
+pub use feedback::feedback_admission;
 pub use hourly::{HourlyLimits, Quota, network_quota, quota};
 pub use recent::RecentCache;
-pub use relay::{Recipient, may_relay, recipient, recipient_exists, routing};
-pub use tenants::{is_external_to, null_sender, proves_authors, readmit};
+pub use relay::{
+    RecipientRequest, admit_recipient, check_source_routing, may_relay, recipient_exists,
+};
+pub use tenants::{
+    is_authorized_for_authors, is_external_to, null_sender_principal, reassign_admission,
+};
 pub use verdict::{Admission, Refusal, Verdict};
 
 /// The state of an SMTP client that policy decisions depend on.
@@ -70,18 +74,19 @@ pub struct Client {
 ///
 /// # Errors
 /// 421 4.3.2 while there is no configuration.
-pub fn connect(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
+pub fn check_connection(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
     let Some(catalog) = catalog else {
         return Err(Refusal::from_reply(Reply::no_configuration()));
     };
-    // Old devices must get as far as the login.
-    let logs_in = client.listener.submission && offer(catalog, client).is_some();
-    Ok(logs_in || submits(catalog, client))
+    // Also tolerate syntax errors from clients that are expected to log in, so that old devices can
+    // reach AUTH.
+    let logs_in = client.listener.submission && login_offer(catalog, client).is_some();
+    Ok(logs_in || is_submitter(catalog, client))
 }
 
 /// Returns true if the client is logged in or may relay from its network. Its mail is then a
 /// submission (RFC 6409) and gets its header repaired.
-pub fn submits(catalog: &Catalog, client: &Client) -> bool {
+pub fn is_submitter(catalog: &Catalog, client: &Client) -> bool {
     let own = client.address;
     client.account.is_some() || own.is_some_and(|own| catalog.has_principal(own))
 }
@@ -90,20 +95,20 @@ pub fn submits(catalog: &Catalog, client: &Client) -> bool {
 ///
 /// # Errors
 /// 553 5.7.1 if the account may not use the address.
-pub fn sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
-    account::owns_sender(catalog, client, sender)
+pub fn check_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
+    account::check_account_sender(catalog, client, sender)
 }
 
 /// Checks the message's authors at the end of the content.
 ///
 /// # Errors
 /// 550 5.7.1 if the account may not use an author address.
-pub fn content(
+pub fn check_authors(
     catalog: &Catalog,
     client: &Client,
     authors: Result<&Authors, &AuthorError>,
 ) -> Verdict {
-    account::owns_authors(catalog, client, authors)
+    account::check_account_authors(catalog, client, authors)
 }
 
 /// Returns the effective priority for the MT-PRIORITY value `requested`. `admissions` has one entry
@@ -112,7 +117,7 @@ pub fn content(
 /// Any client may lower the priority. Only submitters may exceed 0 (RFC 6710 section 4.1), and only
 /// for their own tenant's mail. A message has one priority, so a single recipient without a
 /// principal lowers it for all.
-pub fn priority(requested: i8, admissions: &[Admission]) -> i8 {
+pub fn effective_priority(requested: i8, admissions: &[Admission]) -> i8 {
     let is_own = |admission: &Admission| admission.principal.is_some();
     match requested <= 0 || admissions.iter().all(is_own) {
         true => requested,

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub struct RecentCache<K, V> {
     /// Entries used since the last rotation.
-    young: HashMap<K, V>,
+    current: HashMap<K, V>,
     /// Entries last used in the previous generation.
-    old: HashMap<K, V>,
+    previous: HashMap<K, V>,
     rotated_at: Option<Instant>,
     ttl: Duration,
     entries_max: usize,
@@ -22,8 +22,8 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
     /// than `entries_max` entries.
     pub fn new(ttl: Duration, entries_max: usize) -> RecentCache<K, V> {
         RecentCache {
-            young: HashMap::new(),
-            old: HashMap::new(),
+            current: HashMap::new(),
+            previous: HashMap::new(),
             rotated_at: None,
             ttl,
             entries_max,
@@ -33,29 +33,30 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
     /// Returns the value for `key`, if cached, and marks it as used.
     pub fn get(&mut self, key: K, now: Instant) -> Option<&mut V> {
         self.rotate(now);
-        if let Some(value) = self.old.remove(&key) {
-            return Some(self.young.entry(key).or_insert(value));
+        if let Some(value) = self.previous.remove(&key) {
+            return Some(self.current.entry(key).or_insert(value));
         }
-        self.young.get_mut(&key)
+        self.current.get_mut(&key)
     }
 
-    /// Like `get`, but inserts the default value if `key` is missing.
+    /// Returns the value for `key` and marks it as used. Inserts the default value if `key` is
+    /// missing.
     pub fn get_or_default(&mut self, key: K, now: Instant) -> &mut V {
         self.rotate(now);
-        let former = self.old.remove(&key);
-        let value = self.young.entry(key);
+        let former = self.previous.remove(&key);
+        let value = self.current.entry(key);
         value.or_insert_with(|| former.unwrap_or_default())
     }
 
     fn rotate(&mut self, now: Instant) {
         let since = now.saturating_duration_since(*self.rotated_at.get_or_insert(now));
-        if since >= self.ttl || self.young.len() >= self.entries_max / 2 {
-            self.old = std::mem::take(&mut self.young);
+        if since >= self.ttl || self.current.len() >= self.entries_max / 2 {
+            self.previous = std::mem::take(&mut self.current);
             self.rotated_at = Some(now);
         }
         // After a long idle period, both generations have expired.
         if since >= 2 * self.ttl {
-            self.old.clear();
+            self.previous.clear();
         }
     }
 }
@@ -81,12 +82,12 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_keys_takes_no_more_memory() {
+    fn entry_count_stays_bounded() {
         let now = now();
         let mut recent: RecentCache<u32, u32> = RecentCache::new(Duration::from_secs(60), 100);
         for key in 0..10_000 {
             *recent.get_or_default(key, now) = key;
-            assert!(recent.young.len() + recent.old.len() <= 100);
+            assert!(recent.current.len() + recent.previous.len() <= 100);
         }
         assert_eq!(recent.get(9_999, now), Some(&mut 9_999));
         assert_eq!(recent.get(1, now), None);

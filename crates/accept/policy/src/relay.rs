@@ -9,17 +9,17 @@ use crate::{Admission, Client, Refusal, Verdict, account};
 
 /// The inputs to the decision on one RCPT command.
 #[derive(Clone, Copy, Debug)]
-pub struct Recipient<'a> {
-    /// The domain of MAIL FROM (lower-case A-label, or a literal with its brackets); `None`: the
-    /// null path.
+pub struct RecipientRequest<'a> {
+    /// The domain of MAIL FROM, as a lower-case A-label or an address literal with its brackets.
+    /// `None` for the null sender.
     pub sender: Option<&'a str>,
-    /// Where the recipient's mail goes.
+    /// The recipient's domain or address literal.
     pub destination: &'a Destination,
     /// The destination is that of the relay's configured postmaster.
     pub postmaster: bool,
-    /// The first recipient's admission, if the queue format allows only one tenant and class per
-    /// message.
-    pub admitted: Option<&'a Admission>,
+    /// The tenant and class assigned to the first recipient. Set only if the queue format allows
+    /// just one tenant and class per message.
+    pub first_admission: Option<&'a Admission>,
 }
 
 /// The account or permitted network responsible for a client's mail.
@@ -40,10 +40,10 @@ struct Owner<'a> {
 /// All errors are policy rejections: 550 5.7.1 if relaying is denied. With an older stored format,
 /// 452 4.5.3 for a recipient of another tenant or class (RFC 5321 section 4.5.3.1.10 tells the
 /// client to resend; some do not).
-pub fn recipient(
+pub fn admit_recipient(
     catalog: &Catalog,
     client: &Client,
-    recipient: Recipient<'_>,
+    recipient: RecipientRequest<'_>,
 ) -> Verdict<Admission> {
     let owner = owner(catalog, client, recipient.sender)?;
     let admission = match catalog.inbound(recipient.destination.as_str()) {
@@ -63,10 +63,10 @@ pub fn recipient(
                 principal: Some(owner.name.clone()),
                 hold: None,
             },
-            None => return Err(denied(catalog, client, recipient.sender)),
+            None => return Err(relay_denied_refusal(catalog, client, recipient.sender)),
         },
     };
-    match recipient.admitted {
+    match recipient.first_admission {
         Some(first) if first.tenant != admission.tenant || first.class != admission.class => {
             Err(Refusal::new(
                 Reply::other_tenant(),
@@ -95,7 +95,7 @@ fn owner<'a>(
         }));
     }
     let own = client.address;
-    let principal = own.and_then(|own| catalog.outbound_for(own, sender));
+    let principal = own.and_then(|own| catalog.outbound_principal(own, sender));
     Ok(principal.map(|principal| Owner {
         tenant: &principal.tenant,
         class: &principal.class,
@@ -103,17 +103,19 @@ fn owner<'a>(
     }))
 }
 
-/// Whether the client may send from this domain, or with the null sender, to anybody.
+/// Returns true if the client may send to any recipient from the domain `sender` (`None` for the
+/// null sender).
 pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bool {
     owner(catalog, client, sender).is_ok_and(|owner| owner.is_some())
 }
 
-/// Refuses `bob%else.example@ours`, `else.example!bob@ours` and `"bob@else.example"@ours`, unless
-/// the mail is the tenant's own. The domain's mail server may trust us and forward it to anybody.
+/// Rejects source-routed recipients such as `bob%else.example@ours`, `else.example!bob@ours` and
+/// `"bob@else.example"@ours`, unless the tenant itself submitted the mail. The domain's mail server
+/// may trust this relay and forward such mail anywhere.
 ///
 /// # Errors
 /// 550 5.7.1.
-pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
+pub fn check_source_routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
     if admission.principal.is_none() && recipient.local().contains(['%', '!', '@']) {
         return Err(Refusal::from_reply(Reply::routed_recipient()));
     }
@@ -133,14 +135,15 @@ pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Optio
         let reason = "it is not in `inbound.recipients` of its RelayDomain";
         return Err(Refusal::new(Reply::unknown_recipient(), reason));
     }
-    // RFC 5321 section 4.5.1.
+    // Skip the call-forward check for the postmaster, who must always be reachable (RFC 5321
+    // section 4.5.1).
     let is_postmaster = recipient.local().eq_ignore_ascii_case("postmaster");
     let uses_call_forward = inbound.recipients == Recipients::CallForward && !is_postmaster;
     Ok(uses_call_forward.then(|| inbound.targets.clone()))
 }
 
 /// Builds the "relaying denied" rejection.
-fn denied(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
+fn relay_denied_refusal(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
     let reason = match (client.address, sender) {
         (None, _) => {
             "the client's own address is not known, so no network of a RelayDomain counts".into()

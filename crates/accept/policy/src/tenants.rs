@@ -22,27 +22,29 @@ pub fn is_external_to(
     let Some(address) = client.address else {
         return true;
     };
-    match sender.and_then(|domain| catalog.outbound_for(address, Some(domain))) {
+    match sender.and_then(|domain| catalog.outbound_principal(address, Some(domain))) {
         Some(principal) => *principal.tenant != *tenant,
-        None => !catalog.permits(tenant, address),
+        None => !catalog.is_tenant_network(tenant, address),
     }
 }
 
-/// Whether the owner of each author's domain lets this client send as that author.
+/// Returns true if, for every From address, the owner of its domain lets this client send as that
+/// address.
 ///
-/// That replaces DMARC between tenants, whose mail has neither a signature nor a public address
-/// yet. A right to send as anybody proves nothing.
-pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> bool {
+/// This replaces DMARC for mail between tenants, which has neither a DKIM signature nor a public
+/// source address yet. A wildcard permission to send from every domain does not count.
+pub fn is_authorized_for_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> bool {
     authors.from.iter().all(|author| {
         let domain = author.destination();
         let domain = domain.as_str();
         let is_permitted = match (&client.account, client.address) {
             (Some(account), _) => account.may_send_as(author),
             (None, Some(address)) => {
-                // Bounces come from a host below the domain that is declared.
+                // Also accept a subdomain of a permitted domain that has the same owner, because
+                // bounces often come from a host's own name.
                 let is_owner =
                     |sender: &Principal| catalog.owner_of(domain) == Some(&*sender.tenant);
-                catalog.outbound_for(address, Some(domain)).is_some()
+                catalog.outbound_principal(address, Some(domain)).is_some()
                     || nearest_sender(catalog, address, domain).is_some_and(is_owner)
             }
             (None, None) => false,
@@ -55,7 +57,7 @@ pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> 
 ///
 /// Tenants may share a network, so the From domain decides, or its nearest parent, since bounces
 /// come from `MAILER-DAEMON@host.shop.example`. Otherwise the most specific network decides.
-pub fn null_sender<'a>(
+pub fn null_sender_principal<'a>(
     catalog: &'a Catalog,
     client: &Client,
     authors: Option<&Authors>,
@@ -65,7 +67,7 @@ pub fn null_sender<'a>(
     let domain = author.map(Mailbox::destination);
     domain
         .and_then(|domain| nearest_sender(catalog, address, domain.as_str()))
-        .or_else(|| catalog.outbound_for(address, None))
+        .or_else(|| catalog.outbound_principal(address, None))
 }
 
 /// Returns the principal that lets `address` send from `domain` or its nearest parent domain.
@@ -76,11 +78,12 @@ fn nearest_sender<'a>(
 ) -> Option<&'a Principal> {
     std::iter::successors(Some(domain), |domain| Some(domain.split_once('.')?.1))
         .filter(|domain| catalog.outbound_declaration(domain) != Some(EVERY_DOMAIN))
-        .find_map(|domain| catalog.outbound_for(address, Some(domain)))
+        .find_map(|domain| catalog.outbound_principal(address, Some(domain)))
 }
 
-/// The admission of a recipient once [`null_sender`] is known; `first` is the one from RCPT.
-pub fn readmit(
+/// Returns a recipient's updated tenant, class and principal once [`null_sender_principal`] has
+/// determined the responsible `sender`. `first` is the admission made at RCPT.
+pub fn reassign_admission(
     catalog: &Catalog,
     sender: &Principal,
     recipient: &Mailbox,

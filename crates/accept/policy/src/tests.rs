@@ -14,7 +14,7 @@ mod bearer;
 mod priorities;
 mod relay;
 
-const DECLARED: &str = "\
+const TWO_TENANT_CONFIG: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop, namespace: team-a}
@@ -32,10 +32,10 @@ spec: {domain: bank.example, inbound: {}}
 ";
 
 /// Returns a catalog with an account for the first tenant. `more` is appended to its spec.
-fn with_account(password: &str, more: &str) -> Catalog {
+fn catalog_with_account(password: &str, more: &str) -> Catalog {
     let verifier = Verifier::from_password(password, [1; sasl::SALT_BYTES]);
     let text = format!(
-        "{DECLARED}---
+        "{TWO_TENANT_CONFIG}---
 apiVersion: postroad.dev/v1alpha1
 kind: SubmissionAccount
 metadata: {{name: ann, namespace: team-a}}
@@ -46,7 +46,7 @@ spec: {{senders: [shop.example, ann@news.example], verifiers: ['{verifier}']{mor
 }
 
 fn catalog() -> Catalog {
-    resource::load_dir(vec![("t.yaml".into(), DECLARED.into())]).expect("a good document")
+    resource::load_dir(vec![("t.yaml".into(), TWO_TENANT_CONFIG.into())]).expect("a good document")
 }
 
 #[expect(
@@ -69,8 +69,8 @@ fn listener(auth: AuthUse) -> Arc<ListenerSettings> {
     })
 }
 
-/// A client that did not log in.
-fn from(address: Option<&str>) -> Client {
+/// Returns a client at `address` that is not logged in.
+fn client_from(address: Option<&str>) -> Client {
     Client {
         listener: listener(AuthUse::Optional),
         address: address.map(|address| address.parse().unwrap()),
@@ -80,10 +80,10 @@ fn from(address: Option<&str>) -> Client {
 }
 
 /// Returns a logged-in client outside all permitted networks.
-fn logged_in(catalog: &Catalog) -> Client {
-    let mut client = from(Some("192.0.2.1"));
+fn logged_in_client(catalog: &Catalog) -> Client {
+    let mut client = client_from(Some("192.0.2.1"));
     client.account = catalog.account("Ann@team-a").cloned();
-    assert_eq!(login(&client, true), Ok(()));
+    assert_eq!(check_login(&client, true), Ok(()));
     client
 }
 
@@ -97,11 +97,11 @@ fn reply_text<T: std::fmt::Debug>(verdict: Verdict<T>) -> String {
 
 /// Evaluates the first RCPT of a transaction.
 fn rcpt(catalog: &Catalog, client: &Client, sender: Option<&str>, to: &str) -> Verdict<Admission> {
-    let question = Recipient {
+    let question = RecipientRequest {
         sender,
         destination: &Destination::from_canonical(to),
         postmaster: false,
-        admitted: None,
+        first_admission: None,
     };
-    recipient(catalog, client, question)
+    admit_recipient(catalog, client, question)
 }

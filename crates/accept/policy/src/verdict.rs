@@ -5,7 +5,7 @@ use std::sync::Arc;
 use message::{Mailbox, Reply};
 
 /// Tenant and class for the relay's own mail.
-const DEFAULT: &str = "default";
+const DEFAULT_TENANT_AND_CLASS: &str = "default";
 
 /// The result of a policy check: accept with `T`, or reject or defer.
 pub type Verdict<T = ()> = Result<T, Refusal>;
@@ -27,8 +27,8 @@ pub struct Admission {
 impl Default for Admission {
     fn default() -> Admission {
         Admission {
-            tenant: DEFAULT.into(),
-            class: DEFAULT.into(),
+            tenant: DEFAULT_TENANT_AND_CLASS.into(),
+            class: DEFAULT_TENANT_AND_CLASS.into(),
             principal: None,
             hold: None,
         }
@@ -83,7 +83,8 @@ impl Refusal {
         }
     }
 
-    /// Like `reply`, but prefixes the text with the recipient.
+    /// Returns the reply for the client, with the text prefixed by the recipient's address.
+    /// Includes the reason if the client may see it.
     pub fn reply_for(&self, recipient: &Mailbox) -> Reply {
         let reply = self.reply();
         let text = format!("<{recipient}>: {}", reply.text);

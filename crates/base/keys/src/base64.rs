@@ -5,7 +5,8 @@ use ::base64::Engine;
 use ::base64::alphabet;
 use ::base64::engine::general_purpose::{GeneralPurpose, NO_PAD_INDIFFERENT, STANDARD};
 
-/// Ignores unused trailing bits in the last character.
+/// Base64 decoder that accepts missing padding and ignores unused trailing bits in the last
+/// character.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     NO_PAD_INDIFFERENT.with_decode_allow_trailing_bits(true),
@@ -22,7 +23,7 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
         text.pop();
     }
     // A single trailing character does not encode a full byte.
-    if text.len() % 4 == 1 && text.last().copied().is_some_and(is_digit) {
+    if text.len() % 4 == 1 && text.last().copied().is_some_and(is_base64_char) {
         text.pop();
     }
     LENIENT.decode(text).ok()
@@ -34,7 +35,7 @@ pub fn encode(bytes: &[u8]) -> String {
 }
 
 /// Returns whether the byte is in the base64 alphabet.
-pub(crate) fn is_digit(byte: u8) -> bool {
+pub(crate) fn is_base64_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/')
 }
 

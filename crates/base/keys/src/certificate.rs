@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name, X509Version};
 
 use crate::KeyError;
-use crate::private::{Content, contents};
+use crate::private::{Content, parse_contents};
 
 /// An X.509 certificate with the fields that are needed outside a TLS handshake.
 #[derive(Clone, PartialEq, Eq)]
@@ -41,17 +41,23 @@ impl Certificate {
         let common = |name: &X509Name<'_>| {
             let mut names = name.iter_common_name();
             let name = names.next().and_then(|name| name.as_str().ok());
-            name.map(printable)
+            name.map(replace_control_chars)
         };
         let names = match alternative {
-            Some(names) => names.value.general_names.iter().filter_map(name).collect(),
+            Some(names) => names
+                .value
+                .general_names
+                .iter()
+                .filter_map(format_general_name)
+                .collect(),
             None => common(found.subject())
                 .map(|name| name.to_ascii_lowercase())
                 .into_iter()
                 .collect(),
         };
-        let title =
-            |name: &X509Name<'_>| common(name).unwrap_or_else(|| printable(&name.to_string()));
+        let title = |name: &X509Name<'_>| {
+            common(name).unwrap_or_else(|| replace_control_chars(&name.to_string()))
+        };
         Some(Certificate {
             der: der.into(),
             names,
@@ -91,13 +97,13 @@ impl fmt::Debug for Certificate {
 }
 
 /// Replaces control characters in untrusted text, for logs and terminals.
-fn printable(text: &str) -> String {
+fn replace_control_chars(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
 
-fn name(name: &GeneralName<'_>) -> Option<String> {
+fn format_general_name(name: &GeneralName<'_>) -> Option<String> {
     match name {
-        GeneralName::DNSName(name) => Some(printable(&name.to_ascii_lowercase())),
+        GeneralName::DNSName(name) => Some(replace_control_chars(&name.to_ascii_lowercase())),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
             let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
@@ -114,7 +120,7 @@ fn name(name: &GeneralName<'_>) -> Option<String> {
 pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
     let mut found = Vec::new();
     let mut other = None;
-    for content in contents(bytes)? {
+    for content in parse_contents(bytes)? {
         match content {
             Content::Certificate(der) => {
                 found.push(Certificate::from_der(&der).ok_or(KeyError::Damaged)?)

@@ -1,17 +1,17 @@
 //! Minimal DER (X.690) parser that identifies a PEM block by its structure, because tools write
 //! wrong labels.
 
-/// `SEQUENCE`
+/// DER tag of `SEQUENCE`.
 pub(crate) const SEQUENCE: u8 = 0x30;
-/// `INTEGER`
+/// DER tag of `INTEGER`.
 pub(crate) const INTEGER: u8 = 0x02;
-/// `BIT STRING`
+/// DER tag of `BIT STRING`.
 pub(crate) const BIT_STRING: u8 = 0x03;
-/// `OCTET STRING`
+/// DER tag of `OCTET STRING`.
 pub(crate) const OCTET_STRING: u8 = 0x04;
-/// `OBJECT IDENTIFIER`
+/// DER tag of `OBJECT IDENTIFIER`.
 pub(crate) const OID: u8 = 0x06;
-/// `[0]`, constructed.
+/// DER tag of the constructed context-specific element `[0]`.
 pub(crate) const CONTEXT_0: u8 = 0xa0;
 
 /// A DER element (tag, length, value).
@@ -75,7 +75,7 @@ pub(crate) fn parse_all(mut content: &[u8]) -> Vec<Element<'_>> {
 }
 
 /// Encodes an element whose content is the concatenation of `parts`.
-pub(crate) fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn encode_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let mut out = vec![tag];
     let length = content.len().to_be_bytes();

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::hide::redacted_path as shown;
+use crate::redact::redacted_path as shown;
 use crate::{Certificate, KeyError, PrivateKey, certificates, private_key, text};
 
 /// Maximum file size in bytes. A browser CA bundle is 250 KiB, and an 8192-bit RSA key is 6 KiB.

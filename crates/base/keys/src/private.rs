@@ -3,17 +3,17 @@
 use std::fmt;
 
 use crate::der::{self, CONTEXT_0, DerError, INTEGER, OCTET_STRING, OID, SEQUENCE};
-use crate::{KeyError, armor, base64, text};
+use crate::{KeyError, base64, pem, text};
 
-/// `rsaEncryption`, 1.2.840.113549.1.1.1
+/// The OID `rsaEncryption` (1.2.840.113549.1.1.1).
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
-/// `id-ecPublicKey`, 1.2.840.10045.2.1
+/// The OID `id-ecPublicKey` (1.2.840.10045.2.1).
 const EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
-/// `id-Ed25519`, 1.3.101.112
+/// The OID `id-Ed25519` (1.3.101.112).
 const ED25519: &[u8] = &[0x2b, 0x65, 0x70];
-/// `NULL`
+/// The DER encoding of `NULL`.
 const NULL: &[u8] = &[0x05, 0x00];
-/// `INTEGER 0`
+/// The DER encoding of `INTEGER 0`.
 const ZERO: &[u8] = &[INTEGER, 1, 0];
 
 /// The algorithm of a private key.
@@ -81,7 +81,7 @@ impl fmt::Debug for PrivateKey {
 /// Describes what the file contains instead.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, KeyError> {
     let mut fault = None;
-    for content in contents(bytes)? {
+    for content in parse_contents(bytes)? {
         match content {
             Content::Private(key) => return Ok(key),
             // Curve parameters precede their key, so report the first more specific error.
@@ -95,9 +95,9 @@ pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, KeyError> {
     Err(fault.unwrap_or(KeyError::NoPem))
 }
 
-/// All usable private keys of a file's bytes, in their order.
+/// Returns all usable private keys in a file's contents, in order.
 pub fn private_keys(bytes: &[u8]) -> Vec<PrivateKey> {
-    let blocks = contents(bytes).unwrap_or_default().into_iter();
+    let blocks = parse_contents(bytes).unwrap_or_default().into_iter();
     let keys = blocks.filter_map(|content| match content {
         Content::Private(key) => Some(key),
         Content::Certificate(_) | Content::Not(_) => None,
@@ -137,12 +137,12 @@ impl Content {
 }
 
 /// Parses all blocks of a file, in order.
-pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
+pub(crate) fn parse_contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
     if let Ok((element, _)) = der::parse_first(bytes)
         && element.tag == SEQUENCE
-        && !matches!(content(element.encoded), Content::Not(KeyError::Other))
+        && !matches!(classify_der(element.encoded), Content::Not(KeyError::Other))
     {
-        return Ok(vec![content(element.encoded)]);
+        return Ok(vec![classify_der(element.encoded)]);
     }
     let text = text::decode(bytes);
     if text
@@ -151,11 +151,11 @@ pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
     {
         return Err(KeyError::Empty);
     }
-    let blocks = armor::blocks(&text);
+    let blocks = pem::blocks(&text);
     if blocks.is_empty() {
         // Bare base64 without PEM boundaries, as the DKIM tools of other mail servers store keys.
         return match base64::decode(text.trim_start_matches('\u{feff}'))
-            .map(|bytes| content(&bytes))
+            .map(|bytes| classify_der(&bytes))
         {
             Some(Content::Not(KeyError::Other | KeyError::Damaged | KeyError::Cut)) | None => {
                 Err(KeyError::NoPem)
@@ -166,12 +166,12 @@ pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
     Ok(blocks.iter().map(classify_block).collect())
 }
 
-fn classify_block(block: &armor::Block) -> Content {
+fn classify_block(block: &pem::Block) -> Content {
     match &block.bytes {
         _ if block.label.contains("OPENSSH") => Content::Not(KeyError::OpenSsh),
         _ if block.encrypted => Content::Not(KeyError::Encrypted),
         None => Content::Not(KeyError::Damaged),
-        Some(bytes) => match content(bytes) {
+        Some(bytes) => match classify_der(bytes) {
             Content::Not(KeyError::Other) if block.label == "PRIVATE KEY" => {
                 Content::Not(KeyError::Damaged)
             }
@@ -181,7 +181,7 @@ fn classify_block(block: &armor::Block) -> Content {
 }
 
 /// Identifies a DER element by its structure.
-fn content(bytes: &[u8]) -> Content {
+fn classify_der(bytes: &[u8]) -> Content {
     let element = match der::parse_first(bytes) {
         Ok((element, _)) if element.tag == SEQUENCE => element,
         Err(DerError::Whole) if bytes.first().is_none_or(|tag| *tag == SEQUENCE) => {
@@ -194,7 +194,7 @@ fn content(bytes: &[u8]) -> Content {
     let tags: Vec<u8> = parts.iter().map(|part| part.tag).collect();
     let made = |kind, pkcs8| Content::Private(PrivateKey { kind, pkcs8 });
     match *tags {
-        // PKCS#8.
+        // A PKCS#8 private key: version, algorithm and key.
         [INTEGER, SEQUENCE, OCTET_STRING, ..] => {
             made(kind(&parts[1], &parts[2]), element.encoded.into())
         }
@@ -211,18 +211,22 @@ fn content(bytes: &[u8]) -> Content {
             INTEGER,
             ..,
         ] => {
-            let algorithm = der::element(SEQUENCE, &[&der::element(OID, &[RSA]), NULL]);
+            let algorithm =
+                der::encode_element(SEQUENCE, &[&der::encode_element(OID, &[RSA]), NULL]);
             made(
-                KeyAlgorithm::Rsa(bits(parts[1].content)),
+                KeyAlgorithm::Rsa(bit_length(parts[1].content)),
                 pkcs8(&algorithm, element.encoded),
             )
         }
         // SEC 1. The curve is inside the key; PKCS#8 puts it in the algorithm identifier.
         [INTEGER, OCTET_STRING, CONTEXT_0, ..] => {
-            let algorithm = der::element(SEQUENCE, &[&der::element(OID, &[EC]), parts[2].content]);
+            let algorithm = der::encode_element(
+                SEQUENCE,
+                &[&der::encode_element(OID, &[EC]), parts[2].content],
+            );
             made(KeyAlgorithm::Ec, pkcs8(&algorithm, element.encoded))
         }
-        // EncryptedPrivateKeyInfo.
+        // A passphrase-protected PKCS#8 key (`EncryptedPrivateKeyInfo`).
         [SEQUENCE, OCTET_STRING] => Content::Not(KeyError::Encrypted),
         // SubjectPublicKeyInfo, or a PKCS#1 public key.
         [SEQUENCE, der::BIT_STRING] | [INTEGER, INTEGER] => Content::Not(KeyError::PublicKey),
@@ -234,15 +238,15 @@ fn content(bytes: &[u8]) -> Content {
         [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE] if parts[0].content == [3] => {
             Content::Not(KeyError::Pkcs12)
         }
-        // ContentInfo with signedData.
+        // A PKCS#7 certificate bundle (`ContentInfo` with `signedData`).
         [OID, CONTEXT_0] => Content::Not(KeyError::Pkcs7),
         _ => Content::Not(KeyError::Other),
     }
 }
 
 fn pkcs8(algorithm: &[u8], key: &[u8]) -> Vec<u8> {
-    let key = der::element(OCTET_STRING, &[key]);
-    der::element(SEQUENCE, &[ZERO, algorithm, &key])
+    let key = der::encode_element(OCTET_STRING, &[key]);
+    der::encode_element(SEQUENCE, &[ZERO, algorithm, &key])
 }
 
 /// Determines the key type from the PKCS#8 algorithm identifier.
@@ -254,7 +258,7 @@ fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> KeyAlgorithm {
         RSA => {
             let numbers = der::parse_first(key.content).map(|(key, _)| der::parse_all(key.content));
             let modulus = numbers.ok().and_then(|numbers| numbers.get(1).copied());
-            KeyAlgorithm::Rsa(modulus.map_or(0, |modulus| bits(modulus.content)))
+            KeyAlgorithm::Rsa(modulus.map_or(0, |modulus| bit_length(modulus.content)))
         }
         ED25519 => KeyAlgorithm::Ed25519,
         EC => KeyAlgorithm::Ec,
@@ -263,7 +267,7 @@ fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> KeyAlgorithm {
 }
 
 /// Returns the bit length of a positive integer.
-fn bits(number: &[u8]) -> usize {
+fn bit_length(number: &[u8]) -> usize {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     let number = &number[zeros..];
     number.len() * 8

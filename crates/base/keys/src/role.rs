@@ -6,17 +6,18 @@ use std::str::FromStr;
 /// The role of a node or user in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Accepts mail and appends it.
+    /// An edge node, which accepts mail over SMTP and appends it to the queue.
     Edge,
-    /// Holds the replicated queue. The name is the node id.
+    /// A queue node, which stores the replicated queue. The name in its certificate is the node id.
     Queue,
-    /// Leases, delivers, settles.
+    /// A delivery node, which leases mail from the queue, delivers it and reports the result.
     Delivery,
     /// The Kubernetes operator.
     Operator,
     /// An administrator using the command line.
     Admin,
-    /// A person who may see and act on one tenant's mail only. The name is the tenant.
+    /// A person who may see and act on one tenant's mail only. The name in the certificate is the
+    /// tenant's name.
     Tenant,
 }
 
@@ -50,7 +51,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A word that is not the name of a [`Role`].
+/// Error returned when a string is not the name of a [`Role`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown role {input:?}; one of edge, queue, delivery, operator, admin, tenant")]
 pub struct ParseRoleError {

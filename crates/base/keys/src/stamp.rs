@@ -8,7 +8,8 @@ use std::path::Path;
 /// a symlink is retargeted, which is how the kubelet updates a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileStamp {
-    /// The ctime. Setting the clock back makes a change look old, but the value still differs.
+    /// The inode change time, as seconds and nanoseconds. If the clock is set back, a change looks
+    /// old, but the value still differs.
     ctime: (i64, i64),
     mtime: (i64, i64),
     size: u64,

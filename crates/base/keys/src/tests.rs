@@ -2,25 +2,26 @@
 
 use proptest::prelude::*;
 
-use crate::der::{BIT_STRING, INTEGER, OCTET_STRING, OID, SEQUENCE, element};
+use crate::der::{BIT_STRING, INTEGER, OCTET_STRING, OID, SEQUENCE, encode_element};
 use crate::*;
 
 /// The key of RFC 8463 appendix A.2.
 const ED25519: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n-----END PRIVATE KEY-----\n";
-/// What OpenSSL 3 writes for `openssl ecparam -name prime256v1 -genkey`.
+/// An EC private key in SEC 1 format, as OpenSSL 3 writes it for `openssl ecparam -name prime256v1
+/// -genkey`.
 const SEC1: &str = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIKTKiz9gVG9BvhEG+cGDl80RNdp8HtaImSDlYNwmIwj5oAoGCCqGSM49\nAwEHoUQDQgAEfHWfcM8TysEMY5z5p7BFzCZxlvA/NORFDUM9BYRVQ+siRyNRxDPj\nAn/hAxOf3x/BQpp8Kwe+pIYVoZxS36HZhg==\n-----END EC PRIVATE KEY-----\n";
 
 /// Builds a dummy PKCS#1 RSA key with a modulus of `bits` bits. The key cannot sign.
-fn rsa(bits: usize) -> Vec<u8> {
+fn dummy_rsa_key(bits: usize) -> Vec<u8> {
     let mut modulus = vec![0x5a; bits / 8];
     modulus[0] = 0xc1;
     modulus.insert(0, 0);
-    let number = |bytes: &[u8]| element(INTEGER, &[bytes]);
+    let number = |bytes: &[u8]| encode_element(INTEGER, &[bytes]);
     let exponent = number(&[1, 0, 1]);
     let mut parts = vec![number(&[0]), number(&modulus)];
     parts.extend(std::iter::repeat_n(exponent, 7));
     let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
-    element(SEQUENCE, &parts)
+    encode_element(SEQUENCE, &parts)
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -132,7 +133,7 @@ fn key_parses_in_every_encoding() {
 
 #[test]
 fn pkcs1_is_converted_to_pkcs8() {
-    let pkcs1 = rsa(2048);
+    let pkcs1 = dummy_rsa_key(2048);
     let text = pem("RSA PRIVATE KEY", &pkcs1);
     let expected = private_key(text.as_bytes()).unwrap();
     assert_eq!(expected.kind(), KeyAlgorithm::Rsa(2048));
@@ -149,14 +150,17 @@ fn pkcs1_is_converted_to_pkcs8() {
 #[test]
 fn unusable_input_gives_specific_error() {
     let key = private_key(ED25519.as_bytes()).unwrap();
-    let algorithm = element(SEQUENCE, &[&element(OID, &[&[0x2b, 0x65, 0x70]])]);
-    let bits = element(BIT_STRING, &[&[0; 33]]);
-    let public = element(SEQUENCE, &[&algorithm, &bits]);
-    let encrypted = element(SEQUENCE, &[&algorithm, &element(OCTET_STRING, &[&[7; 64]])]);
-    let request = element(
+    let algorithm = encode_element(SEQUENCE, &[&encode_element(OID, &[&[0x2b, 0x65, 0x70]])]);
+    let bits = encode_element(BIT_STRING, &[&[0; 33]]);
+    let public = encode_element(SEQUENCE, &[&algorithm, &bits]);
+    let encrypted = encode_element(
+        SEQUENCE,
+        &[&algorithm, &encode_element(OCTET_STRING, &[&[7; 64]])],
+    );
+    let request = encode_element(
         SEQUENCE,
         &[
-            &element(SEQUENCE, &[&element(INTEGER, &[&[0]])]),
+            &encode_element(SEQUENCE, &[&encode_element(INTEGER, &[&[0]])]),
             &algorithm,
             &bits,
         ],
@@ -202,7 +206,7 @@ fn unusable_input_gives_specific_error() {
 
 #[test]
 fn dkim_check_enforces_algorithm_and_size() {
-    let of = |bits| private_key(&rsa(bits)).unwrap().check_for_dkim();
+    let of = |bits| private_key(&dummy_rsa_key(bits)).unwrap().check_for_dkim();
     assert_eq!(of(512), Err(KeyError::TooShortToVerify(512)));
     assert_eq!(of(1024), Err(KeyError::TooShortToSign(1024)));
     assert_eq!((of(2048), of(8192)), (Ok(()), Ok(())));
@@ -215,7 +219,7 @@ fn dkim_check_enforces_algorithm_and_size() {
 }
 
 /// Length of a key substring that counts as a leak; shorter matches can be coincidence.
-const RUN: usize = 8;
+const LEAK_CHARS_MIN: usize = 8;
 
 proptest! {
     /// Errors never quote the file, even if it is corrupted or truncated.
@@ -228,7 +232,7 @@ proptest! {
     ) {
         let secret = base64::encode(&bytes);
         // Also test a key with a partly valid structure.
-        let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(OCTET_STRING, &[&bytes])]);
+        let key = encode_element(SEQUENCE, &[&encode_element(INTEGER, &[&[0]]), &encode_element(OCTET_STRING, &[&bytes])]);
         for der in [&bytes, &key] {
             let secrets = [secret.clone(), base64::encode(der)];
             let all = mangled_variants(&pem(&label, der));
@@ -242,7 +246,7 @@ proptest! {
                 ];
                 for error in &errors {
                     for secret in &secrets {
-                        let runs = secret.as_bytes().windows(RUN);
+                        let runs = secret.as_bytes().windows(LEAK_CHARS_MIN);
                         for run in runs {
                             let run = std::str::from_utf8(run).unwrap();
                             prop_assert!(!error.contains(run), "{} has {}", error, run);

@@ -4,7 +4,8 @@ use util::text::Utf16;
 
 use crate::base64;
 
-/// The first character decides whether a file without a BOM is UTF-16.
+/// Number of leading bytes (one UTF-16 code unit) examined to decide whether a file without a BOM
+/// is UTF-16.
 const SNIFF_BYTES: usize = 2;
 /// Base64 prefix of `-----BEGIN`, as found in a saved Secret value or manifest.
 const BASE64_PEM_PREFIX: &str = "LS0tLS1CRUdJT";
@@ -21,7 +22,7 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
 /// Finds and decodes base64-encoded PEM documents within `text`.
 pub(crate) fn decode_embedded_pem(text: &str) -> Vec<String> {
     let is_other =
-        |c: char| !c.is_ascii_whitespace() && !u8::try_from(c).is_ok_and(base64::is_digit);
+        |c: char| !c.is_ascii_whitespace() && !u8::try_from(c).is_ok_and(base64::is_base64_char);
     let mut found = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(BASE64_PEM_PREFIX) {

@@ -15,7 +15,7 @@ pub fn unix_seconds() -> u64 {
     since_epoch().as_secs()
 }
 
-/// Formats a span for messages, such as `90 s` or `3 days`, rounded down to one unit.
+/// Formats a duration for messages, such as `90 s` or `3 days`, rounded down to one unit.
 pub fn format_seconds(seconds: u64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),

@@ -19,7 +19,7 @@ pub enum ParseError {
     Table,
 }
 
-/// An event for a recipient that the [`Ledger`](crate::Ledger) does not hold as queued.
+/// An event refers to a recipient that is not queued according to the [`Ledger`](crate::Ledger).
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("no queued recipient matches {event:?}")]
 pub struct UnmatchedEvent {

@@ -7,23 +7,23 @@ use crate::event::{Detail, Event, Kind};
 /// Conditions that must all hold. The default matches every event.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Filter {
-    /// The queue id.
+    /// Matches only events of the message with this queue id.
     pub message: Option<Ulid>,
     /// The `Message-ID` header field.
     pub message_id: Option<String>,
-    /// An address, or `@domain`.
+    /// Matches the recipient: an address, or `@domain`.
     pub recipient: Option<String>,
-    /// An address, `@domain`, or `<>` for the null path.
+    /// Matches the sender: an address, `@domain`, or `<>` for the null sender.
     pub sender: Option<String>,
     /// The tenant. It is compared exactly, because access depends on it.
     pub tenant: Option<String>,
-    /// Any of these classes; empty for all.
+    /// Matches events in any of these mail classes. Empty matches all.
     pub classes: Vec<String>,
-    /// Any of these kinds; empty for all.
+    /// Matches events of any of these kinds. Empty matches all.
     pub kinds: Vec<Kind>,
-    /// Start of the span, ms since the Unix epoch.
+    /// Start of the time range, in ms since the Unix epoch.
     pub since_ms: u64,
-    /// End of the span, exclusive; 0 leaves it open.
+    /// End of the time range (exclusive), in ms since the Unix epoch. 0 means no end.
     pub until_ms: u64,
 }
 
@@ -45,19 +45,22 @@ impl Filter {
                 .as_deref()
                 .is_none_or(|tenant| tenant == &*event.tenant)
             && (self.classes.is_empty()
-                || self.classes.iter().any(|class| same(class, &event.class)))
+                || self
+                    .classes
+                    .iter()
+                    .any(|class| eq_normalized(class, &event.class)))
             && self
                 .message_id
                 .as_deref()
-                .is_none_or(|id| same(id, &event.message_id))
+                .is_none_or(|id| eq_normalized(id, &event.message_id))
             && self
                 .recipient
                 .as_deref()
-                .is_none_or(|to| covers(to, &event.recipient))
+                .is_none_or(|to| matches_address(to, &event.recipient))
             && self
                 .sender
                 .as_deref()
-                .is_none_or(|from| covers(from, &event.sender))
+                .is_none_or(|from| matches_address(from, &event.sender))
     }
 }
 
@@ -66,17 +69,17 @@ pub fn trim_angle_brackets(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_ascii_whitespace() || c == '<' || c == '>')
 }
 
-fn same(a: &str, b: &str) -> bool {
+fn eq_normalized(a: &str, b: &str) -> bool {
     trim_angle_brackets(a).eq_ignore_ascii_case(trim_angle_brackets(b))
 }
 
-fn covers(pattern: &str, address: &str) -> bool {
+fn matches_address(pattern: &str, address: &str) -> bool {
     match (
         trim_angle_brackets(pattern).strip_prefix('@'),
         address.rsplit_once('@'),
     ) {
-        (Some(wanted), Some((_, domain))) => same(wanted, domain),
-        _ => same(pattern, address),
+        (Some(wanted), Some((_, domain))) => eq_normalized(wanted, domain),
+        _ => eq_normalized(pattern, address),
     }
 }
 

@@ -12,9 +12,10 @@ use crate::event::{Event, Kind};
 /// message id and item number.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ledger {
-    /// For each item, the recipients that were accepted and have no final event.
-    pub open: BTreeMap<(Ulid, u32), Vec<std::sync::Arc<str>>>,
-    /// The items that are held.
+    /// For each queue item (message id and item number), the recipients that were accepted and have
+    /// no final event yet.
+    pub pending_recipients: BTreeMap<(Ulid, u32), Vec<std::sync::Arc<str>>>,
+    /// The queue items (message id and item number) that are on hold.
     pub held: BTreeSet<(Ulid, u32)>,
 }
 
@@ -22,8 +23,10 @@ impl Ledger {
     /// Applies the next event. Fails if it is inconsistent with earlier events.
     pub fn apply(&mut self, event: &Event) -> Result<(), UnmatchedEvent> {
         let item = (event.message, event.item);
-        let corrects = event.attempt().is_some_and(|attempt| attempt.corrects);
-        let open = self.open.entry(item).or_default();
+        let corrects = event
+            .attempt()
+            .is_some_and(|attempt| attempt.supersedes_failure);
+        let open = self.pending_recipients.entry(item).or_default();
         match (
             event.kind,
             open.iter().position(|it| *it == event.recipient),
@@ -42,7 +45,7 @@ impl Ledger {
             _ => {}
         }
         if open.is_empty() {
-            self.open.remove(&item);
+            self.pending_recipients.remove(&item);
             self.held.remove(&item);
         }
         Ok(())

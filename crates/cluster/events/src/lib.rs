@@ -20,7 +20,7 @@ pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind
 pub use filter::{Filter, trim_angle_brackets};
 pub use ledger::Ledger;
 pub use message::Reason;
-pub use redirect::note_redirect;
+pub use redirect::append_redirect_note;
 pub use report::{
     Counter, Counts, Dimension, DomainPartition, LatencyHistogram, ReportQuery, Table,
 };

@@ -1,4 +1,4 @@
-//! Ids, kinds and reasons as text and as numbers.
+//! Text and numeric conversions for event ids and event kinds.
 
 use std::fmt;
 use std::str::FromStr;

@@ -3,12 +3,13 @@
 use crate::event::Attempt;
 use crate::filter::trim_angle_brackets;
 
-/// Minimum length of an id after a plain "Ok". Anything shorter is a word or a timestamp.
-const UNLABELLED_ID_MIN: usize = 32;
+/// Minimum length in bytes of a provider's message id after a plain "Ok" reply. Anything shorter is
+/// a word or a timestamp.
+const UNLABELLED_ID_LEN_MIN: usize = 32;
 
 impl Attempt {
-    /// The next hop's own id for the message, if its reply names one. Mailgun names none: it uses
-    /// the Message-ID.
+    /// Returns the next hop's own id for the message, if its reply contains one. Mailgun's reply
+    /// has none, because Mailgun uses the Message-ID.
     pub fn provider_id(&self) -> Option<&str> {
         if !(200..300).contains(&self.code) {
             return None;
@@ -26,14 +27,15 @@ impl Attempt {
                 (has(u8::is_ascii_digit) && has(u8::is_ascii_alphabetic)).then_some(id)
             }
             // Amazon SES.
-            ["Ok", id] if id.len() >= UNLABELLED_ID_MIN => Some(id),
+            ["Ok", id] if id.len() >= UNLABELLED_ID_LEN_MIN => Some(id),
             // Exim; Exchange.
             [word, ..] => word
                 .strip_prefix("id=")
                 .or_else(|| word.strip_prefix("InternalId=")),
             [] => None,
         });
-        // Exchange Online answers a submission with the Message-ID that its traces use.
+        // Exchange Online replies to a submission with the Message-ID, which its message trace uses
+        // as the id.
         let submitted = words
             .windows(2)
             .find(|pair| pair[0].starts_with('<') && pair[1].starts_with("Hostname="));

@@ -7,28 +7,31 @@ use crate::event::Attempt;
 
 const NOTE_START: &str = " (redirected to ";
 const NOTE_END: &str = " by this relay)";
-/// Replaces [`NOTE_END`] in a next hop's own reply. It has the same length.
-const FOREIGN_END: &str = " by that relay)";
+/// Replaces [`NOTE_END`] when a next hop's own reply ends with it, so that the reply is not
+/// mistaken for a redirect note. Both have the same length.
+const ESCAPED_NOTE_END: &str = " by that relay)";
 
-/// Appends the note for `to`, and shortens the reply so that both fit into `bytes_max`. Without a
-/// redirect, a reply that imitates the note is altered, so that a next hop cannot forge one.
-pub fn note_redirect(text: &mut String, to: Option<&str>, bytes_max: usize) {
+/// Appends a "redirected to" note for the address `to` to the reply `text`, truncating the reply so
+/// that both fit in `bytes_max`. If `to` is `None`, a reply that imitates the note is altered, so
+/// that a next hop cannot forge one.
+pub fn append_redirect_note(text: &mut String, to: Option<&str>, bytes_max: usize) {
     if let Some(to) = to {
         let note = [NOTE_START, to, NOTE_END].concat();
         text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(note.len())));
         text.push_str(&note);
     } else if text.ends_with(NOTE_END) {
-        text.replace_range(text.len() - NOTE_END.len().., FOREIGN_END);
+        text.replace_range(text.len() - NOTE_END.len().., ESCAPED_NOTE_END);
     }
 }
 
 impl Attempt {
-    /// The address to which the attempt went instead of the event's recipient.
+    /// Returns the address that the message was redirected to instead of the event's recipient, if
+    /// any.
     pub fn redirected_to(&self) -> Option<&str> {
         self.split_note().map(|(_, to)| to)
     }
 
-    /// The text without the note of a redirect.
+    /// Returns the attempt's text without the trailing "redirected to" note.
     pub(crate) fn reply_text(&self) -> &str {
         self.split_note().map_or(&self.text, |(reply, _)| reply)
     }
@@ -44,7 +47,7 @@ mod tests {
 
     fn attempt(reply: &str, to: Option<&str>) -> Attempt {
         let mut text = reply.to_owned();
-        note_redirect(&mut text, to, 512);
+        append_redirect_note(&mut text, to, 512);
         Attempt {
             code: 250,
             text: text.into(),

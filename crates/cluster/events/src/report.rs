@@ -1,9 +1,9 @@
-//! Reports: events counted by domain, tenant, class and time.
+//! Aggregate reports: event counts by domain, tenant, class and time.
 //!
-//! An exact top k over several nodes needs all rows of each node: ask each with `top: 0`,
-//! [`Table::merge`] the answers, then [`Table::keep_top`]. If a node has too many rows for one
-//! answer, do that for each half of [`DomainPartition::split`] and merge the results. Parts share
-//! no row, so each may be cut to its own top k.
+//! An exact top k across several nodes needs all rows from each node: query each with `top: 0`,
+//! [`Table::merge`] the responses, then call [`Table::keep_top`]. If a node has too many rows for
+//! one response, do that for each half of [`DomainPartition::split`] and merge the results.
+//! Partitions share no rows, so each may be truncated to its own top k.
 
 mod counts;
 mod table;
@@ -74,19 +74,19 @@ impl FromStr for Dimension {
 /// The grouping and filters of a report. The time span is widened to whole hours.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReportQuery {
-    /// The columns of a row's key.
-    pub by: Vec<Dimension>,
-    /// Only this tenant.
+    /// The dimensions to group by. They form the key of each row.
+    pub group_by: Vec<Dimension>,
+    /// If set, counts only this tenant's events.
     pub tenant: Option<String>,
-    /// Only recipients in this domain.
+    /// If set, counts only recipients in this domain.
     pub domain: Option<String>,
-    /// Only this class.
+    /// If set, counts only events of this mail class.
     pub class: Option<String>,
-    /// Start of the span, ms since the Unix epoch.
+    /// Start of the time range, in ms since the Unix epoch.
     pub since_ms: u64,
-    /// End of the span, exclusive; 0 leaves it open.
+    /// End of the time range (exclusive), in ms since the Unix epoch. 0 means no end.
     pub until_ms: u64,
-    /// Only this many of the largest rows; 0 for all.
+    /// Maximum number of rows to return, largest first. 0 returns all.
     pub top: usize,
 }
 
@@ -101,8 +101,8 @@ pub struct DomainPartition {
 }
 
 impl DomainPartition {
-    /// Maximum split depth. Each partition costs a pass over the rollups, and 64 of them hold
-    /// millions of rows.
+    /// Maximum split depth. Querying each partition costs one pass over the pre-aggregated counts,
+    /// and 64 partitions hold millions of rows.
     pub const DEPTH_MAX: u32 = 6;
 
     /// Splits the partition in half, or returns `None` at the maximum depth.

@@ -55,7 +55,7 @@ impl Serialize for Detail {
                 map.serialize_entry("principal", &non_empty(&it.principal))?;
                 map.serialize_entry("listener", &non_empty(&it.listener))?;
                 map.serialize_entry("tls", &non_empty(&it.tls))?;
-                map.serialize_entry("is_report", &it.is_report)?;
+                map.serialize_entry("is_report", &it.is_dsn)?;
             }
             Detail::Attempt(it) => {
                 map.serialize_entry("number", &it.number)?;
@@ -69,9 +69,9 @@ impl Serialize for Detail {
                 map.serialize_entry("smart_host", &it.smart_host)?;
                 map.serialize_entry("provider_id", &it.provider_id())?;
                 map.serialize_entry("duration_ms", &it.duration_ms)?;
-                map.serialize_entry("retry_at", &time(it.retry_ms))?;
+                map.serialize_entry("retry_at", &time(it.retry_at_ms))?;
                 map.serialize_entry("ambiguous", &it.ambiguous)?;
-                map.serialize_entry("corrects", &it.corrects)?;
+                map.serialize_entry("corrects", &it.supersedes_failure)?;
             }
             Detail::Feedback(it) => {
                 map.serialize_entry("reporter", &non_empty(&it.reporter))?;

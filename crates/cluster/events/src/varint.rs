@@ -1,8 +1,8 @@
 //! LEB128 varints and length-prefixed strings, used by encoded reports and history files.
 
-/// Appends a number.
+/// Appends `number` as an LEB128 varint.
 #[inline]
-pub fn put(out: &mut Vec<u8>, mut number: u64) {
+pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -13,7 +13,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
 /// Appends a length-prefixed byte string.
 #[inline]
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put(out, bytes.len() as u64);
+    put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
@@ -22,7 +22,7 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Reads a number.
+    /// Reads an LEB128 varint.
     #[inline]
     pub fn number(&mut self) -> Option<u64> {
         let (mut number, mut shift) = (0, 0);

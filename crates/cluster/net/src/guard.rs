@@ -83,9 +83,9 @@ pub fn check_webhook(
     Ok(())
 }
 
-/// Whether an MTA-STS policy host may be contacted at this address. Private ones are allowed, as
-/// for MX hosts, because internal domains use them. A server without a certificate for the policy
-/// host only sees a handshake.
+/// Returns true if an MTA-STS policy host may be contacted at this address. Private addresses are
+/// allowed, as for MX hosts, because internal domains use them. A server without a certificate for
+/// the policy host never receives more than a TLS handshake.
 pub(crate) fn allows_policy_host(ip: IpAddr) -> bool {
     address_scope(ip) != AddressScope::Never
 }

@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use tokio::net::TcpListener;
 
-/// The version of the text format that Prometheus asks for.
+/// Content type of the Prometheus text exposition format.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The result of a readiness check. Each entry is one line of the response.
@@ -21,7 +21,7 @@ pub struct Readiness {
     pub notes: Vec<String>,
 }
 
-/// What a process reports about itself.
+/// Source of a process's readiness and metrics for the health endpoints.
 pub trait Health: Send + Sync + 'static {
     /// Checks whether the process can do its work.
     fn readiness(&self) -> Readiness;
@@ -30,7 +30,7 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self) -> String;
 }
 
-/// Serves in a background task until the process exits.
+/// Serves `/livez`, `/readyz` and `/metrics` in a background task until the process exits.
 pub fn spawn(listener: TcpListener, health: Arc<dyn Health>) {
     let app = Router::new()
         .route("/livez", get(|| async { "alive\n" }))

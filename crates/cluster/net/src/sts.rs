@@ -16,7 +16,8 @@ use crate::tls::{Advice, TlsClients};
 
 /// The port of policy hosts.
 pub const HTTPS_PORT: u16 = 443;
-/// Timeout for a whole fetch. Mail waits for it, but it leaves time to try a second address.
+/// Timeout for a whole MTA-STS policy fetch. Short because mail waits for it, but long enough to
+/// try a second address.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response header size. CDNs send a few thousand bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
@@ -86,7 +87,8 @@ impl FetchError {
         }
     }
 
-    /// Drops the library's text, which may quote what the host sent.
+    /// Converts an HTTP client error, discarding its message, which may quote data that the host
+    /// sent.
     fn from_http(error: hyper::Error) -> FetchError {
         if error.is_parse() {
             FetchError::NotHttp
@@ -96,8 +98,8 @@ impl FetchError {
     }
 }
 
-/// Fetches the policy of `domain`, whatever its TXT record says. `port` is [`HTTPS_PORT`] outside
-/// tests.
+/// Fetches the MTA-STS policy of `domain` without checking its TXT record. `port` is [`HTTPS_PORT`]
+/// outside tests.
 ///
 /// # Errors
 /// See [`FetchError`].
@@ -131,7 +133,8 @@ async fn request_policy(
     let (addresses, proxy_may_resolve) = match resolver.addresses(&url.host).await {
         AddressAnswer::Found(all) => {
             let allowed = allowed_addresses(AddressAnswer::Found(all.clone()))?;
-            // Given the name, a proxy might choose an address that was left out.
+            // Let a proxy resolve the name only if no address was filtered out. Otherwise it might
+            // connect to a forbidden one.
             let is_complete = allowed == all;
             (allowed, is_complete)
         }
@@ -156,7 +159,7 @@ async fn request_policy(
         })?;
     let request = url
         .request(Method::GET)
-        // Some web firewalls refuse a request without it.
+        // Some web application firewalls reject requests without a `User-Agent`.
         .header(USER_AGENT, "Postroad")
         .body(Bytes::new())
         .map_err(|_| FetchError::InvalidRequest)?;

@@ -2,57 +2,62 @@
 //! report their demand and receive connection slots and message permits.
 
 mod binding;
-mod census;
 mod permits;
 mod site;
 mod slots;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::feedback::ProviderThrottle;
-use crate::key::LimitStates;
-use crate::{CLOSING_TIME, HOLD_OFF, SHARE_LIFETIME};
-use census::UsageCounter;
+use crate::limit::LimitStates;
+use crate::throttle::ProviderThrottle;
+use crate::{CLOSE_GRACE_PERIOD, SHARE_LIFETIME, TAKEOVER_DELAY};
 use site::Site;
+use usage::UsageCounter;
 
-/// Identifies a delivery node's stream within this process.
+/// Identifies a delivery node's RPC stream to the rate-limit allocator. Unique within this process.
 pub type StreamId = u64;
 
-/// A report that changes nothing is answered only once the previous answer is this old.
-const RENEW_AFTER: Duration = Duration::from_millis(200);
-/// A node that has been silent this long gets no new slots or permits. Nodes report four times a
-/// second.
-const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// How often slot rotation and pauses are checked while any site (a next hop on a node) exists.
-const TICK: Duration = Duration::from_millis(50);
-/// How often expired state is removed and learned rates are sent to the nodes.
+/// Minimum time between responses to a delivery node whose demand reports change nothing. Each
+/// response renews the node's share of the limits.
+const RENEW_INTERVAL: Duration = Duration::from_millis(200);
+/// A delivery node that has not reported for this long gets no new connection slots or message
+/// permits. Nodes report four times a second.
+const NODE_SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the allocator runs to rotate connection slots and check pauses while any site (one
+/// next hop on one delivery node) exists.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often expired state is removed and the rates learned from providers' replies are sent to the
+/// delivery nodes.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of unknown providers whose replies are tracked. Nodes pause any further providers
 /// locally.
 const PROVIDERS_MAX: usize = 2_000;
-/// Minimum delay between throttle broadcasts, per provider and per node. Every change sends all
-/// throttles to every node.
+/// Minimum delay between broadcasts of changed provider throttles. Multiplied by the number of
+/// providers and of nodes, because every broadcast sends all throttles to every node.
 const BROADCAST_DELAY: Duration = Duration::from_micros(20);
-/// Maximum throttles per answer. Keeps the answer, including reply texts, below 2 MiB.
+/// Maximum provider throttles in one response to a delivery node. Keeps the response, including
+/// SMTP reply texts, below 2 MiB.
 const THROTTLES_MAX: usize = 2 * PROVIDERS_MAX;
-/// Maximum connections one site may claim. Equals the most a DeliveryPool allows per node.
+/// Maximum connections that one delivery node may claim for one next hop. Equals the most a
+/// DeliveryPool allows per node.
 const SITE_CONNECTIONS_MAX: u32 = 10_000;
 
 #[derive(Debug)]
 struct Node {
     last_report_at: Instant,
     is_connected: bool,
-    /// Sequence number of the node's last report. `renewed_sequence` is that of the last report for
-    /// which shares were renewed.
+    /// Sequence number of the node's last demand report. `renewed_sequence` is that of the last
+    /// report for which its share of the limits was renewed.
     sequence: u64,
     renewed_sequence: u64,
     last_answer_at: Instant,
-    /// Number of the last answer sent to the node.
+    /// Sequence number of the last response sent to the node.
     answer_number: u64,
-    /// Revision of the restrictions last sent to the node.
+    /// Revision of the pauses and provider throttles last sent to the node.
     sent_revision: u64,
     sites: BTreeMap<u64, Site>,
     questions: Vec<v1::WhyQuestion>,
@@ -63,20 +68,22 @@ struct Node {
 pub struct Output {
     /// Answers to send to the nodes.
     pub answers: Vec<(StreamId, v1::ShareAnswer)>,
-    /// Streams to close, because their shares are being reassigned.
-    pub expired: Vec<StreamId>,
-    /// When to run again if no report comes.
-    pub wake: Option<Instant>,
+    /// Streams to close, because their nodes stopped reporting and their shares of the limits are
+    /// being reassigned.
+    pub expired_streams: Vec<StreamId>,
+    /// When the allocator must run again if no node reports before then.
+    pub next_run_at: Option<Instant>,
 }
 
 /// Divides cluster-wide connection and rate limits among delivery nodes.
 #[derive(Debug)]
 pub struct Allocator {
-    /// No new slots or permits are granted before this time.
+    /// No new connection slots or message permits are granted before this time, so that those of a
+    /// previous allocator can expire.
     grants_from: Instant,
     predecessor_until: Option<Instant>,
     nodes: BTreeMap<StreamId, Node>,
-    keys: LimitStates,
+    limits: LimitStates,
     providers: BTreeMap<String, ProviderThrottle>,
     pauses: Vec<v1::ManualPause>,
     /// Incremented when the pauses or throttles change.
@@ -85,30 +92,35 @@ pub struct Allocator {
     /// earliest time to broadcast the change.
     throttles_changed: bool,
     next_broadcast_at: Instant,
-    order: permits::PermitScheduler,
+    permit_scheduler: permits::PermitScheduler,
     last_cleanup_at: Instant,
 }
 
 impl Allocator {
-    /// Creates an allocator. Set `has_predecessor` if shares from an earlier allocator may still be
-    /// in use.
+    /// Creates an allocator. Set `has_predecessor` if delivery nodes may still be using connection
+    /// slots or message permits from an earlier allocator.
     pub fn new(has_predecessor: bool, now: Instant) -> Allocator {
         Allocator {
-            grants_from: if has_predecessor { now + HOLD_OFF } else { now },
-            predecessor_until: has_predecessor.then(|| now + HOLD_OFF - CLOSING_TIME),
+            grants_from: if has_predecessor {
+                now + TAKEOVER_DELAY
+            } else {
+                now
+            },
+            predecessor_until: has_predecessor.then(|| now + TAKEOVER_DELAY - CLOSE_GRACE_PERIOD),
             nodes: BTreeMap::new(),
-            keys: LimitStates::new(),
+            limits: LimitStates::new(),
             providers: BTreeMap::new(),
             pauses: Vec::new(),
             revision: 1,
             throttles_changed: false,
             next_broadcast_at: now,
-            order: permits::PermitScheduler::default(),
+            permit_scheduler: permits::PermitScheduler::default(),
             last_cleanup_at: now,
         }
     }
 
-    /// Processes a node's report. The first report on a stream registers the node.
+    /// Processes a delivery node's report of its demand and usage. The first report on a stream
+    /// registers the node.
     pub fn report(&mut self, stream: StreamId, report: v1::ShareReport, now: Instant) {
         let mut node = self.nodes.remove(&stream).unwrap_or_else(|| Node {
             last_report_at: now,
@@ -122,7 +134,8 @@ impl Allocator {
             questions: Vec::new(),
         });
         (node.last_report_at, node.sequence) = (now, report.sequence);
-        // A site missing from the report holds nothing, and its ID is never reused.
+        // Drop sites (next hops) that are missing from the report: the node holds no connections or
+        // permits for them and never reuses their IDs.
         let mut before = std::mem::take(&mut node.sites);
         for mut demand in report.sites {
             for count in [&mut demand.open, &mut demand.wanted, &mut demand.idle] {
@@ -130,7 +143,7 @@ impl Allocator {
             }
             demand.standing = demand.standing.min(demand.open);
             let known = before.remove(&demand.site);
-            self.update_feedback(&demand, known.is_none() && now < self.grants_from, now);
+            self.update_provider_throttle(&demand, known.is_none() && now < self.grants_from, now);
             let site = match known {
                 Some(mut site) => {
                     site.update(demand, report.seen);
@@ -139,15 +152,16 @@ impl Allocator {
                 None => Site::new(demand, now),
             };
             for flow in &site.demand.flows {
-                count_used(&mut self.keys, site.keys_of(flow), flow.used, now);
+                record_used_permits(&mut self.limits, site.limit_keys_for(flow), flow.used, now);
             }
             node.sites.insert(site.demand.site, site);
         }
         self.nodes.insert(stream, node);
-        // After this window, the throttles a node remembers are older than this allocator's own.
-        let is_new = now < self.grants_from + HOLD_OFF;
+        // Restore the throttles that nodes remember only shortly after this allocator started.
+        // Later, its own throttles are more recent.
+        let is_new = now < self.grants_from + TAKEOVER_DELAY;
         for throttle in report.remembered.iter().filter(|_| is_new) {
-            if let Some(feedback) = self.feedback(&throttle.provider, now) {
+            if let Some(feedback) = self.provider_throttle(&throttle.provider, now) {
                 feedback.restore(throttle, now);
                 self.throttles_changed = true;
             }
@@ -158,14 +172,15 @@ impl Allocator {
                 sites.any(|site| site.demand.provider == signal.provider)
             };
             let nodes = self.nodes.values().filter(sends).count().max(1) as u32;
-            if let Some(feedback) = self.feedback(&signal.provider, now) {
-                feedback.signal(signal, nodes, now);
+            if let Some(feedback) = self.provider_throttle(&signal.provider, now) {
+                feedback.apply_signal(signal, nodes, now);
                 self.throttles_changed = true;
             }
         }
     }
 
-    /// Marks a stream as closed. The node may keep using its shares until they expire.
+    /// Marks a delivery node's stream as closed. The node may keep using its connection slots and
+    /// message permits until they expire.
     pub fn disconnected(&mut self, stream: StreamId) {
         if let Some(node) = self.nodes.get_mut(&stream) {
             node.is_connected = false;
@@ -189,16 +204,17 @@ impl Allocator {
         ended
     }
 
-    /// Queues a diagnostic question for every connected node's next answer. Returns the number of
-    /// nodes.
+    /// Queues a diagnostic query (why mail is waiting) for the next response to every connected
+    /// node. Returns the number of nodes.
     pub fn broadcast_question(&mut self, question: &v1::WhyQuestion) -> usize {
         let nodes = self.nodes.values_mut().filter(|node| node.is_connected);
         let queued = nodes.map(|node| node.questions.push(question.clone()));
         queued.fold(0, |count, ()| count + 1)
     }
 
-    /// Grants the slots and permits that are due. Shares are renewed only if `is_confirmed`,
-    /// meaning a majority confirmed this leader within [`crate::CONFIRMED_FOR`].
+    /// Grants the connection slots and message permits that are due. The nodes' shares of the
+    /// limits are renewed only if `is_confirmed`, meaning a majority confirmed this leader within
+    /// [`crate::LEADER_CONFIRMATION_TTL`].
     pub fn run(&mut self, is_confirmed: bool, now: Instant) -> Output {
         let mut out = Output::default();
         self.expire(&mut out, now);
@@ -209,41 +225,46 @@ impl Allocator {
         }
         let mut sites: Vec<&mut Site> = Vec::new();
         for node in self.nodes.values_mut() {
-            let is_live = node.is_connected && now < node.last_report_at + SILENT_AFTER;
+            let is_live = node.is_connected && now < node.last_report_at + NODE_SILENCE_TIMEOUT;
             for site in node.sites.values_mut() {
                 site.is_live = is_live;
                 sites.push(site);
             }
         }
-        let mut census = UsageCounter {
-            keys: &mut self.keys,
+        let mut usage_counter = UsageCounter {
+            limits: &mut self.limits,
             providers: &mut self.providers,
             predecessor_until: self.predecessor_until,
             now,
         };
-        census.recount(&mut sites);
-        out.wake = match sites.is_empty() && !self.throttles_changed {
-            false => Some(now + TICK),
+        usage_counter.recount(&mut sites);
+        out.next_run_at = match sites.is_empty() && !self.throttles_changed {
+            false => Some(now + TICK_INTERVAL),
             true => (!self.providers.is_empty()).then(|| now + CLEANUP_INTERVAL),
         };
         if is_confirmed {
-            slots::trim(&mut sites, &mut self.keys, now);
+            slots::trim_slots(&mut sites, &mut self.limits, now);
         }
         if is_confirmed && now >= self.grants_from {
-            for at in slots::allocate(&mut sites, &mut self.keys, now) {
+            for at in slots::allocate(&mut sites, &mut self.limits, now) {
                 let feedback = self.providers.get_mut(&sites[at].demand.provider);
                 if let Some(feedback) = feedback.filter(|one| one.open >= one.connections()) {
-                    feedback.widen_if_due(now);
+                    feedback.grow_window_if_due(now);
                 }
             }
-            let next = permits::allocate(&mut sites, &mut self.keys, &mut self.order, now);
-            out.wake = out.wake.into_iter().chain(next).min();
+            let next = permits::allocate(
+                &mut sites,
+                &mut self.limits,
+                &mut self.permit_scheduler,
+                now,
+            );
+            out.next_run_at = out.next_run_at.into_iter().chain(next).min();
         }
-        self.answer(is_confirmed, &mut out, now);
+        self.build_answers(is_confirmed, &mut out, now);
         out
     }
 
-    fn feedback(&mut self, provider: &str, now: Instant) -> Option<&mut ProviderThrottle> {
+    fn provider_throttle(&mut self, provider: &str, now: Instant) -> Option<&mut ProviderThrottle> {
         let has_room =
             self.providers.len() < PROVIDERS_MAX || crate::provider_name(provider) == provider;
         if !self.providers.contains_key(provider) && has_room {
@@ -252,32 +273,43 @@ impl Allocator {
         self.providers.get_mut(provider)
     }
 
-    fn update_feedback(&mut self, demand: &v1::SiteDemand, is_inherited: bool, now: Instant) {
+    fn update_provider_throttle(
+        &mut self,
+        demand: &v1::SiteDemand,
+        is_inherited: bool,
+        now: Instant,
+    ) {
         let feedback = match demand.slow_start {
-            true => self.feedback(&demand.provider, now),
+            true => self.provider_throttle(&demand.provider, now),
             false => self.providers.get_mut(&demand.provider),
         };
         if let Some(feedback) = feedback {
-            feedback.adopt(if is_inherited { demand.open } else { 0 });
+            feedback.adopt_connections(if is_inherited { demand.open } else { 0 });
             feedback.record_accepted(demand.accepted, now);
         }
     }
 
-    /// Frees the shares of silent nodes and removes expired state.
+    /// Frees the connection slots and message permits of nodes that stopped reporting, and removes
+    /// expired state.
     fn expire(&mut self, out: &mut Output, now: Instant) {
         let is_gone = |_: &StreamId, node: &mut Node| match node.sites.is_empty() {
             true => !node.is_connected,
-            false => now >= node.last_report_at + SHARE_LIFETIME + CLOSING_TIME,
+            false => now >= node.last_report_at + SHARE_LIFETIME + CLOSE_GRACE_PERIOD,
         };
         for (stream, node) in self.nodes.extract_if(.., is_gone) {
             for site in node.sites.values() {
                 // The outcome of the node's outstanding permits is unknown, so count them as used.
                 for flow in &site.demand.flows {
-                    let outstanding = site.outstanding_of(flow);
-                    count_used(&mut self.keys, site.keys_of(flow), outstanding, now);
+                    let outstanding = site.outstanding_permits_for(flow);
+                    record_used_permits(
+                        &mut self.limits,
+                        site.limit_keys_for(flow),
+                        outstanding,
+                        now,
+                    );
                 }
             }
-            out.expired.push(stream);
+            out.expired_streams.push(stream);
         }
         if now >= self.last_cleanup_at + CLEANUP_INTERVAL {
             self.last_cleanup_at = now;
@@ -285,18 +317,18 @@ impl Allocator {
                 |(name, one): (&String, &ProviderThrottle)| !one.throttles(name, now).is_empty();
             self.throttles_changed |= self.providers.iter().any(has_throttles);
             self.providers.retain(|_, feedback| feedback.expire(now));
-            self.keys.retain(|_, key| !key.is_stale(now));
+            self.limits.retain(|_, key| !key.is_stale(now));
         }
     }
 
-    fn answer(&mut self, is_confirmed: bool, out: &mut Output, now: Instant) {
+    fn build_answers(&mut self, is_confirmed: bool, out: &mut Output, now: Instant) {
         let hold_off_left = self.grants_from.saturating_duration_since(now);
         let mut restrictions = None;
         for (stream, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_connected) {
             let is_changed =
                 |site: &Site| site.sent_in_answer.is_none() || !site.unsent_permits.is_empty();
-            let is_due =
-                node.sequence > node.renewed_sequence && now >= node.last_answer_at + RENEW_AFTER;
+            let is_due = node.sequence > node.renewed_sequence
+                && now >= node.last_answer_at + RENEW_INTERVAL;
             let renews = is_confirmed && (is_due || node.sites.values().any(is_changed));
             if !renews && node.sent_revision == self.revision && node.questions.is_empty() {
                 continue;
@@ -324,9 +356,14 @@ impl Allocator {
                     site.sent_in_answer.get_or_insert(node.answer_number);
                     answer.sites.push(v1::SiteShare {
                         site: site.demand.site,
-                        connections: site.granted,
+                        connections: site.granted_slots,
                         permits: std::mem::take(&mut site.unsent_permits),
-                        binding: binding::binding_constraint(site, &self.keys, hold_off_left, now),
+                        binding: binding::binding_constraint(
+                            site,
+                            &self.limits,
+                            hold_off_left,
+                            now,
+                        ),
                     });
                 }
             }
@@ -335,7 +372,7 @@ impl Allocator {
     }
 }
 
-fn count_used<'a>(
+fn record_used_permits<'a>(
     keys: &mut LimitStates,
     names: impl Iterator<Item = &'a str>,
     count: u32,

@@ -3,10 +3,10 @@
 
 use std::collections::VecDeque;
 
-use crate::turns::FairScheduler;
+use crate::scheduler::FairScheduler;
 
-/// Every Nth message of a tenant is its oldest one of the lowest priority, as in the queue, so
-/// urgent mail cannot starve the rest.
+/// Every Nth message taken for a tenant is its oldest one of the lowest priority, so that urgent
+/// mail cannot starve the rest. The replicated queue uses the same rule.
 pub(crate) const AGING_INTERVAL: u32 = 8;
 
 /// An item's sort key within its tenant.
@@ -25,14 +25,14 @@ impl Rank {
 }
 
 #[derive(Debug)]
-struct Flow<T> {
+struct TenantQueue<T> {
     tenant: String,
     weight: u32,
     items: VecDeque<(Rank, T)>,
     taken: u32,
 }
 
-impl<T> Flow<T> {
+impl<T> TenantQueue<T> {
     fn take(&mut self) -> Option<T> {
         self.taken = self.taken.wrapping_add(1);
         let least = self.items.back()?.0.priority;
@@ -47,10 +47,10 @@ impl<T> Flow<T> {
 /// A weighted fair queue of items from several tenants.
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// One flow per tenant. At most one is empty; it is kept so that a lone tenant's messages need
-    /// no allocation.
-    flows: Vec<Flow<T>>,
-    turns: FairScheduler,
+    /// One sub-queue per tenant. At most one is empty; it is kept so that a lone tenant's messages
+    /// need no allocation.
+    flows: Vec<TenantQueue<T>>,
+    scheduler: FairScheduler,
     len: usize,
 }
 
@@ -58,7 +58,7 @@ impl<T> Default for FairQueue<T> {
     fn default() -> FairQueue<T> {
         FairQueue {
             flows: Vec::new(),
-            turns: FairScheduler::default(),
+            scheduler: FairScheduler::default(),
             len: 0,
         }
     }
@@ -70,7 +70,7 @@ impl<T> FairQueue<T> {
         let known = self.flows.iter().position(|flow| flow.tenant == tenant);
         let place = known.unwrap_or_else(|| {
             self.flows.retain(|flow| !flow.items.is_empty());
-            self.flows.push(Flow {
+            self.flows.push(TenantQueue {
                 tenant: tenant.to_owned(),
                 weight,
                 items: VecDeque::new(),
@@ -106,12 +106,14 @@ impl<T> FairQueue<T> {
         let mut ready = ready.filter(|flow| !flow.items.is_empty() && is_eligible(&flow.tenant));
         let flow = match is_alone {
             true => ready.next()?,
-            false => ready.min_by_key(|flow| (self.turns.lead(&flow.tenant), flow.items.len()))?,
+            false => {
+                ready.min_by_key(|flow| (self.scheduler.lead(&flow.tenant), flow.items.len()))?
+            }
         };
         let item = flow.take();
         self.len -= 1;
         if !is_alone {
-            self.turns.charge(&flow.tenant, flow.weight);
+            self.scheduler.charge(&flow.tenant, flow.weight);
             self.flows.retain(|flow| !flow.items.is_empty());
         }
         item

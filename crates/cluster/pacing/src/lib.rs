@@ -12,11 +12,11 @@
 
 mod allocator;
 mod fair;
-mod feedback;
-mod key;
+mod limit;
 mod meter;
+mod scheduler;
 mod share;
-mod turns;
+mod throttle;
 
 use std::time::Duration;
 
@@ -26,24 +26,26 @@ pub use allocator::{Allocator, Output, StreamId};
 pub use fair::{FairQueue, Rank};
 pub use share::{Permit, Share};
 
-/// How long a rate-limit share stays valid, counted from when the report it answers was sent. Long
-/// enough to cover a typical election. Every node or leader failure leaves a scarce slot unused for
-/// this time.
+/// How long a delivery node's share of the cluster-wide limits stays valid, counted from when the
+/// node sent the demand report that it answers. Long enough to cover a typical leader election.
+/// Every node or leader failure leaves a scarce connection slot unused for this time.
 pub const SHARE_LIFETIME: Duration = Duration::from_secs(2);
-/// Time a node has to finish transactions and close connections after its share expires.
-pub const CLOSING_TIME: Duration = Duration::from_millis(1500);
-/// How long an allocator may hand out shares after a majority of the control group last confirmed
-/// its term: three of those rounds.
-pub const CONFIRMED_FOR: Duration = Duration::from_millis(1500);
-/// How long a new allocator waits before granting anything new. By then all of its predecessor's
-/// shares have expired.
-pub const HOLD_OFF: Duration = CONFIRMED_FOR
+/// Time that a delivery node has to finish transactions and close connections after its share of
+/// the cluster-wide limits expires.
+pub const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+/// How long the rate-limit allocator may keep granting shares after a majority of the control group
+/// last confirmed its leadership. Equals three confirmation rounds.
+pub const LEADER_CONFIRMATION_TTL: Duration = Duration::from_millis(1500);
+/// How long a new rate-limit allocator waits before granting new connection slots or message
+/// permits. By then, everything that its predecessor granted has expired.
+pub const TAKEOVER_DELAY: Duration = LEADER_CONFIRMATION_TTL
     .saturating_add(SHARE_LIFETIME)
-    .saturating_add(CLOSING_TIME);
+    .saturating_add(CLOSE_GRACE_PERIOD);
 /// A pause longer than this closes connections and returns mail to the queue. During a shorter
 /// pause both wait.
-pub const LONG_PAUSE: Duration = Duration::from_secs(10);
-/// The time over which nodes count accepted messages.
+pub const LONG_PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
+/// The sliding window over which delivery nodes count accepted messages to estimate the sending
+/// rate.
 pub const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// Returns a limit's strictest rate, in messages per hour.

@@ -1,9 +1,10 @@
 //! Decides when a rate limit allows the next message.
 //!
-//! Two rules apply together. First, permits are spaced evenly, which needs no history and so
-//! survives a leader change. Second, a permit counts against its second, minute or hour window from
-//! when it is granted until one full window after the host responded. No delay between allocator,
-//! node and host can therefore exceed the limit as the host sees it.
+//! Two rules apply together. First, message permits (each allows one message) are spaced evenly,
+//! which needs no history and so survives a leader change. Second, a permit counts against its
+//! second, minute or hour window from when it is granted until one full window after the host
+//! responded. No delay between allocator, node and host can therefore exceed the limit as the host
+//! sees it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,16 +16,18 @@ const WINDOWS: [Duration; 3] = [
     Duration::from_secs(60),
     Duration::from_secs(3600),
 ];
-/// How far the spacing may catch up after a late permit. Timers are coarser than the intervals of
-/// high rates.
-const CATCH_UP: Duration = Duration::from_millis(50);
-/// Uses within 1/`RESOLUTION` of a window are merged and recorded at the later time.
-const RESOLUTION: u32 = 1000;
+/// How much lost time the even spacing of messages may make up after a permit was granted late.
+/// Needed because timers are coarser than the intervals of high rates.
+const CATCH_UP_MAX: Duration = Duration::from_millis(50);
+/// Number of time buckets per sliding window. Messages within one bucket are merged and recorded at
+/// the latest one's time.
+const BUCKETS_PER_WINDOW: u32 = 1000;
 
-/// Permits used within one sliding window.
+/// Counts the messages sent within one sliding time window.
 #[derive(Debug, Default)]
 struct SlidingWindow {
-    /// First use, last use and count of each group.
+    /// Time buckets, oldest first: the times of the first and last message in each, and its message
+    /// count.
     groups: VecDeque<(Instant, Instant, u32)>,
     total: u32,
 }
@@ -40,18 +43,19 @@ impl SlidingWindow {
         );
         self.total = self.total.saturating_add(count);
         match self.groups.back_mut() {
-            Some((first, last, sum)) if now < *first + span / RESOLUTION => {
+            Some((first, last, sum)) if now < *first + span / BUCKETS_PER_WINDOW => {
                 (*last, *sum) = (now, sum.saturating_add(count));
             }
             _ => self.groups.push_back((now, now, count)),
         }
     }
 
-    /// Returns when the window will hold fewer than `room` uses, or `None` if it already does.
-    fn below_at(&self, room: u32, span: Duration) -> Option<Instant> {
+    /// Returns when the window will hold fewer than `threshold` messages, or `None` if it already
+    /// does.
+    fn falls_below_at(&self, threshold: u32, span: Duration) -> Option<Instant> {
         let (mut left, mut at) = (self.total, None);
         for (_, last, count) in &self.groups {
-            if left < room {
+            if left < threshold {
                 break;
             }
             (left, at) = (left.saturating_sub(*count), Some(*last + span));
@@ -61,8 +65,8 @@ impl SlidingWindow {
 }
 
 #[derive(Debug)]
-pub(crate) struct Meter {
-    /// When the last permit was due.
+pub(crate) struct RateMeter {
+    /// Scheduled time of the last granted message permit, from which the next one is spaced.
     last: Option<Instant>,
     uses: [SlidingWindow; 3],
 }
@@ -71,12 +75,12 @@ fn rates(limit: &v1::SharedLimit) -> [u32; 3] {
     [limit.per_second, limit.per_minute, limit.per_hour]
 }
 
-impl Meter {
+impl RateMeter {
     /// Creates a meter. `last` is the latest time an earlier allocator's permits may have been
     /// used.
-    pub(crate) fn new(last: Option<Instant>) -> Meter {
+    pub(crate) fn new(last: Option<Instant>) -> RateMeter {
         let uses = Default::default();
-        Meter { last, uses }
+        RateMeter { last, uses }
     }
 
     /// Returns when even spacing allows the next permit, or `now` if it already does.
@@ -84,8 +88,9 @@ impl Meter {
         self.last.map_or(now, |last| now.max(last + interval))
     }
 
-    /// Returns when every window has capacity beyond the `outstanding` permits, or `None` if one of
-    /// them must be reported first.
+    /// Returns when the per-second, per-minute and per-hour windows all have room for a message
+    /// beyond the `outstanding` permits. Returns `None` if an outstanding permit must be reported
+    /// first.
     pub(crate) fn capacity_at(
         &self,
         limit: &v1::SharedLimit,
@@ -95,15 +100,17 @@ impl Meter {
         let mut at = now;
         for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&self.uses) {
             if rate > 0 {
-                let room = rate.checked_sub(outstanding).filter(|room| *room > 0)?;
-                at = at.max(uses.below_at(room, span).unwrap_or(now));
+                let threshold = rate
+                    .checked_sub(outstanding)
+                    .filter(|threshold| *threshold > 0)?;
+                at = at.max(uses.falls_below_at(threshold, span).unwrap_or(now));
             }
         }
         Some(at)
     }
 
     pub(crate) fn record_grant(&mut self, interval: Duration, now: Instant) {
-        let earliest = now.checked_sub(CATCH_UP).unwrap_or(now);
+        let earliest = now.checked_sub(CATCH_UP_MAX).unwrap_or(now);
         let due = self.last.map_or(now, |last| earliest.max(last + interval));
         self.last = Some(due);
     }

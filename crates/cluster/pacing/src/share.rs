@@ -6,8 +6,8 @@ use proto::v1;
 
 use crate::SHARE_LIFETIME;
 
-/// A permit not taken by a connection within this time is returned. Accumulated permits would cause
-/// a burst.
+/// A message permit that no connection takes within this time is returned to the allocator.
+/// Accumulated permits would cause a burst.
 const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Permission to start one message. Finish it with [`Share::return_unused`], or with
@@ -19,7 +19,7 @@ pub struct Permit {
     stream: u64,
 }
 
-/// One tenant's permits.
+/// The message permits that a delivery node holds for one tenant and next hop, and their usage.
 #[derive(Debug)]
 struct TenantPermits {
     tenant: String,
@@ -37,33 +37,35 @@ struct TenantPermits {
 pub struct Share {
     connections: u32,
     valid_until: Option<Instant>,
-    /// Whether the stream that granted this share is still open.
+    /// Whether the RPC stream to the allocator that granted these slots and permits is still open.
     is_attached: bool,
-    /// Stream generation. The next allocator does not know about permits from earlier streams.
-    stream: u64,
-    accounts: Vec<TenantPermits>,
+    /// Incremented for each new stream to the allocator. An allocator does not know about permits
+    /// from earlier streams.
+    stream_generation: u64,
+    tenant_permits: Vec<TenantPermits>,
     binding_constraint: Option<v1::Constraint>,
 }
 
 impl Share {
-    /// Applies the allocator's answer to the report sent at `sent`. Returns whether the slot count
-    /// dropped, which the node must acknowledge.
+    /// Applies the allocator's response to the demand report sent at `sent`. Returns true if the
+    /// number of connection slots dropped, which the node must acknowledge.
     pub fn apply(&mut self, share: v1::SiteShare, sent: Instant, now: Instant) -> bool {
         let is_lowered = share.connections < self.connections;
         (self.connections, self.binding_constraint) = (share.connections, share.binding);
         (self.valid_until, self.is_attached) = (Some(sent + SHARE_LIFETIME), true);
         for permits in share.permits {
-            let account = self.account(&permits.tenant, now);
+            let account = self.tenant_entry(&permits.tenant, now);
             (account.held, account.received_at) = (account.held + permits.count, now);
         }
         is_lowered
     }
 
-    /// Handles the end of the stream. Open connections may continue until the share expires.
+    /// Discards all message permits when the stream to the allocator ends. Open connections may
+    /// continue until the share expires.
     pub fn detach(&mut self) {
         self.is_attached = false;
-        self.stream += 1;
-        for account in &mut self.accounts {
+        self.stream_generation += 1;
+        for account in &mut self.tenant_permits {
             (
                 account.held,
                 account.in_flight,
@@ -73,27 +75,29 @@ impl Share {
         }
     }
 
-    /// Releases all slots and permits. The site is omitted from reports from now on.
+    /// Releases all connection slots and message permits. The node omits this next hop from its
+    /// reports from now on.
     pub fn release(&mut self) {
-        let stream = self.stream + 1;
+        let stream = self.stream_generation + 1;
         *self = Share {
-            stream,
+            stream_generation: stream,
             ..Share::default()
         };
     }
 
-    /// Whether the share is valid at `now`.
+    /// Returns true if the connection slots and message permits from the allocator have not expired
+    /// at `now`.
     pub fn is_valid(&self, now: Instant) -> bool {
         self.valid_until.is_some_and(|until| now < until)
     }
 
-    /// Whether an allocator has ever answered.
+    /// Returns true if an allocator has responded for this next hop at least once.
     pub fn is_answered(&self) -> bool {
         self.valid_until.is_some()
     }
 
     /// Returns how many connections may stay open.
-    pub fn keep_limit(&self, now: Instant) -> u32 {
+    pub fn max_kept_connections(&self, now: Instant) -> u32 {
         if self.is_valid(now) {
             self.connections
         } else {
@@ -102,45 +106,46 @@ impl Share {
     }
 
     /// Returns the connection count up to which new connections may be opened.
-    pub fn open_limit(&self, now: Instant) -> u32 {
+    pub fn max_open_connections(&self, now: Instant) -> u32 {
         if self.is_attached {
-            self.keep_limit(now)
+            self.max_kept_connections(now)
         } else {
             0
         }
     }
 
-    /// Returns the number of usable permits the tenant holds.
+    /// Returns the number of unexpired message permits that the tenant holds.
     pub fn permits(&self, tenant: &str, now: Instant) -> u32 {
-        let account = self.accounts.iter().find(|one| one.tenant == tenant);
+        let account = self.tenant_permits.iter().find(|one| one.tenant == tenant);
         let account =
             account.filter(|one| self.is_valid(now) && now < one.received_at + PERMIT_LIFETIME);
         account.map_or(0, |account| account.held)
     }
 
-    /// Takes one of the tenant's permits.
+    /// Takes a permit to send one of the tenant's messages, or returns `None` if the tenant has
+    /// none.
     pub fn take(&mut self, tenant: &str, now: Instant) -> Option<Permit> {
         self.permits(tenant, now).checked_sub(1)?;
-        let account = self.account(tenant, now);
+        let account = self.tenant_entry(tenant, now);
         (account.held, account.in_flight) = (account.held - 1, account.in_flight + 1);
         Some(Permit {
             tenant: tenant.to_owned(),
-            stream: self.stream,
+            stream: self.stream_generation,
         })
     }
 
-    /// Gives back a permit with which nothing was sent.
+    /// Gives back a message permit that was not used to send anything.
     pub fn return_unused(&mut self, permit: Permit, now: Instant) {
-        if permit.stream == self.stream {
-            let account = self.account(&permit.tenant, now);
+        if permit.stream == self.stream_generation {
+            let account = self.tenant_entry(&permit.tenant, now);
             (account.in_flight, account.returned) = (account.in_flight - 1, account.returned + 1);
         }
     }
 
     /// Marks a permit as used, once the host has responded to its message or never will.
     pub fn mark_used(&mut self, permit: &Permit, now: Instant) {
-        let is_current = permit.stream == self.stream;
-        let account = self.account(&permit.tenant, now);
+        let is_current = permit.stream == self.stream_generation;
+        let account = self.tenant_entry(&permit.tenant, now);
         account.running += 1;
         if is_current {
             (account.in_flight, account.used) = (account.in_flight - 1, account.used + 1);
@@ -149,18 +154,18 @@ impl Share {
 
     /// Records that the transaction of a used permit has ended.
     pub fn mark_ended(&mut self, permit: Permit, now: Instant) {
-        self.account(&permit.tenant, now).running -= 1;
+        self.tenant_entry(&permit.tenant, now).running -= 1;
     }
 
-    /// Adds permit usage to the demand in a report. `flow` creates the entry for a tenant with no
-    /// waiting mail.
+    /// Adds each tenant's message permit usage to `flows`, the per-tenant demand in the next report
+    /// to the allocator. `flow` creates the entry for a tenant with no waiting mail.
     pub fn report(
         &mut self,
         flows: &mut Vec<v1::FlowDemand>,
         flow: impl Fn(&str) -> v1::FlowDemand,
         now: Instant,
     ) {
-        for account in &mut self.accounts {
+        for account in &mut self.tenant_permits {
             let known = flows.iter().position(|one| one.tenant == account.tenant);
             let place = known.unwrap_or_else(|| {
                 flows.push(flow(&account.tenant));
@@ -178,17 +183,20 @@ impl Share {
             // waiting.
             flow.waiting += account.in_flight;
         }
-        (self.accounts).retain(|one| one.held + one.in_flight + one.running > 0);
+        (self.tenant_permits).retain(|one| one.held + one.in_flight + one.running > 0);
     }
 
     /// Returns the number of permits taken by connections but not yet reported as used.
     pub fn in_flight(&self) -> u32 {
-        self.accounts.iter().map(|account| account.in_flight).sum()
+        self.tenant_permits
+            .iter()
+            .map(|account| account.in_flight)
+            .sum()
     }
 
-    /// No permit is held or left to report.
-    pub fn is_settled(&self) -> bool {
-        self.accounts.is_empty()
+    /// Returns true if no message permit is held, in use or left to report.
+    pub fn has_no_permits(&self) -> bool {
+        self.tenant_permits.is_empty()
     }
 
     /// Returns the limit that is delaying mail, according to the allocator's last answer.
@@ -196,10 +204,13 @@ impl Share {
         self.binding_constraint.as_ref()
     }
 
-    fn account(&mut self, tenant: &str, now: Instant) -> &mut TenantPermits {
-        let known = self.accounts.iter().position(|one| one.tenant == tenant);
+    fn tenant_entry(&mut self, tenant: &str, now: Instant) -> &mut TenantPermits {
+        let known = self
+            .tenant_permits
+            .iter()
+            .position(|one| one.tenant == tenant);
         let place = known.unwrap_or_else(|| {
-            self.accounts.push(TenantPermits {
+            self.tenant_permits.push(TenantPermits {
                 tenant: tenant.to_owned(),
                 held: 0,
                 received_at: now,
@@ -208,8 +219,8 @@ impl Share {
                 returned: 0,
                 running: 0,
             });
-            self.accounts.len() - 1
+            self.tenant_permits.len() - 1
         });
-        &mut self.accounts[place]
+        &mut self.tenant_permits[place]
     }
 }

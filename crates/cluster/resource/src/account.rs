@@ -21,7 +21,7 @@ pub struct Account {
     pub username: Arc<str>,
     /// The tenant responsible for the account's mail.
     pub tenant: Arc<str>,
-    /// Class of its mail.
+    /// The mail class assigned to the account's messages.
     pub class: Arc<str>,
     /// Password verifiers: two during rotation, none if no password is set.
     pub verifiers: Vec<Verifier>,
@@ -41,9 +41,9 @@ pub struct Account {
 }
 
 impl Account {
-    /// The account as a session remembers it: with the one password that the client showed, or with
-    /// none after a token. The session ends when that credential is withdrawn, even if the account
-    /// keeps another.
+    /// Returns a copy of the account for an SMTP session, with only the verifier of the password
+    /// that the client used, or none after a token login. The session ends when that credential is
+    /// removed, even if the account has another.
     pub fn logged_in_with(&self, password: Option<Verifier>) -> Arc<Account> {
         Arc::new(Account {
             verifiers: password.into_iter().collect(),
@@ -92,7 +92,7 @@ impl fmt::Debug for Account {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
     pub by_username: HashMap<String, Arc<Account>>,
-    /// By `namespace/name` of the ServiceAccount.
+    /// Accounts keyed by the `namespace/name` of their Kubernetes ServiceAccount.
     pub by_service_account: HashMap<String, Arc<Account>>,
 }
 

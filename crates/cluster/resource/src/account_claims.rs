@@ -59,16 +59,16 @@ impl SenderDomains {
     }
 }
 
-/// A SubmissionAccount that refers to the cluster.
+/// A SubmissionAccount resource that references this cluster, as input to conflict resolution.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountClaim<'a> {
-    /// Its namespace.
+    /// The account's namespace.
     pub namespace: &'a str,
-    /// Its name.
+    /// The account's resource name.
     pub name: &'a str,
     /// `metadata.creationTimestamp`, seconds since 1970.
     pub created: i64,
-    /// Name that it logs in with ([`crate::encode::account_username`]).
+    /// The account's login name ([`crate::encode::account_username`]).
     pub username: &'a str,
     /// The username that the account's status shows as accepted. The account keeps it even against
     /// older accounts.
@@ -190,8 +190,8 @@ pub fn validate_accounts(
         is_own(claim).then(|| normalize_username(claim.username))
     });
     let service_accounts = holders(claims, |_| false, service_account);
-    let judge = |claim: &AccountClaim<'_>| {
-        let is_other = |holder: &&AccountClaim<'_>| age(holder) != age(claim);
+    let refusals_for = |claim: &AccountClaim<'_>| {
+        let is_other = |holder: &&AccountClaim<'_>| seniority_key(holder) != seniority_key(claim);
         let place = |holder: &AccountClaim<'_>| format!("{}/{}", holder.namespace, holder.name);
         let username = claim.username.to_owned();
         let of_name = match names.get(&normalize_username(claim.username)).copied() {
@@ -218,10 +218,10 @@ pub fn validate_accounts(
         let refusals = of_name.into_iter().chain(of_service_account);
         refusals.chain(senders).collect()
     };
-    claims.iter().map(judge).collect()
+    claims.iter().map(refusals_for).collect()
 }
 
-fn age<'a>(claim: &AccountClaim<'a>) -> (i64, &'a str, &'a str) {
+fn seniority_key<'a>(claim: &AccountClaim<'a>) -> (i64, &'a str, &'a str) {
     (claim.created, claim.namespace, claim.name)
 }
 
@@ -230,7 +230,8 @@ fn service_account(claim: &AccountClaim<'_>) -> Option<String> {
     Some(format!("{}/{name}", claim.namespace))
 }
 
-/// The claim that gets each name: one that has it already, else the oldest.
+/// Maps each claimed name to the account that wins it: the one that already holds the name, or else
+/// the oldest.
 fn holders<'c, 'a>(
     claims: &'c [AccountClaim<'a>],
     has_name: impl Fn(&AccountClaim<'_>) -> bool,
@@ -240,7 +241,8 @@ fn holders<'c, 'a>(
     for claim in claims {
         if let Some(name) = name_of(claim) {
             let holder = holders.entry(name).or_insert(claim);
-            if (!has_name(claim), age(claim)) < (!has_name(holder), age(holder)) {
+            if (!has_name(claim), seniority_key(claim)) < (!has_name(holder), seniority_key(holder))
+            {
                 *holder = claim;
             }
         }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 /// Cloud metadata services that are not link-local: Azure, Alibaba Cloud, Oracle's older cloud, AWS
 /// and Google.
-const METADATA: [IpAddr; 5] = [
+const METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
@@ -26,10 +26,11 @@ pub enum AddressScope {
     Never,
 }
 
-/// Classifies an address. IPv4 inside IPv6 counts as the address that it leads to.
+/// Classifies an IP address as public, private or forbidden. An IPv6 address that embeds an IPv4
+/// address is also classified by the embedded one.
 pub fn address_scope(ip: IpAddr) -> AddressScope {
     let ip = ip.to_canonical();
-    if METADATA.contains(&ip) {
+    if METADATA_ADDRESSES.contains(&ip) {
         return AddressScope::Never;
     }
     match ip {
@@ -65,12 +66,13 @@ fn scope_v6(ip: Ipv6Addr) -> AddressScope {
 
 /// Returns the IPv4 address embedded in a NAT64, 6to4 or IPv4-compatible address.
 fn embedded_ipv4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
-    let of = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
+    let from_segments =
+        |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
     match ip.segments() {
-        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(of(high, low)),
-        [0x2002, high, low, ..] => Some(of(high, low)),
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(from_segments(high, low)),
+        [0x2002, high, low, ..] => Some(from_segments(high, low)),
         // `::` and `::1` do not embed an IPv4 address.
-        [0, 0, 0, 0, 0, 0, high @ 1..=0xffff, low] => Some(of(high, low)),
+        [0, 0, 0, 0, 0, 0, high @ 1..=0xffff, low] => Some(from_segments(high, low)),
         _ => None,
     }
 }
@@ -78,7 +80,8 @@ fn embedded_ipv4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
 /// Why connecting to a mail server's address is not allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForbiddenAddress {
-    /// See [`AddressScope::Never`].
+    /// The address is link-local, a cloud metadata service, multicast or reserved
+    /// ([`AddressScope::Never`]).
     Never(IpAddr),
     /// The address is private, and the RelayCluster does not allow its network.
     Private(IpAddr),
@@ -108,7 +111,7 @@ impl std::error::Error for ForbiddenAddress {}
 /// Fails if the address is forbidden.
 pub fn check_next_hop(ip: IpAddr, private: Option<&[IpNet]>) -> Result<(), ForbiddenAddress> {
     let ip = match ip.to_canonical() {
-        // Linux connects to loopback for these.
+        // Treat the unspecified address as loopback, because Linux connects to loopback for it.
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
@@ -129,7 +132,8 @@ mod tests {
     #[test]
     fn private_next_hops_can_be_restricted_and_metadata_is_never_allowed() {
         let listed = ["10.1.0.0/16", "169.254.0.0/16"].map(|text| text.parse().unwrap());
-        // Allowed without a restriction, with `listed`, and with an empty list.
+        // Each case: an address, and whether it is allowed with no restriction, with the `listed`
+        // networks, and with an empty list.
         for (address, expected) in [
             ("203.0.114.1", [true, true, true]),
             ("10.1.2.3", [true, true, false]),

@@ -42,7 +42,8 @@ impl AddressPattern {
     /// # Errors
     /// Returns a message that describes the expected format.
     pub fn parse(text: &str) -> Result<AddressPattern, AddressPatternError> {
-        // Other programs write a domain as `@shop.example` or `*@shop.example`.
+        // Also accept `@shop.example` and `*@shop.example`, which other mail software uses to
+        // denote a domain.
         let local = text.strip_prefix('*').unwrap_or(text);
         let bare = local.strip_prefix('@').unwrap_or(text);
         if !bare.contains('@') {

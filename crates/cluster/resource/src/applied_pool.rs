@@ -18,10 +18,14 @@ use crate::route::SmartHost;
 
 /// Encodes a pool's spec as a document. It only references Secrets, so administrators may read it
 /// back.
-pub(crate) fn document(kind: DocumentKind, of: ResourceId<'_>, spec: &impl Serialize) -> Document {
+pub(crate) fn encode_pool_document(
+    kind: DocumentKind,
+    resource_id: ResourceId<'_>,
+    spec: &impl Serialize,
+) -> Document {
     Document {
-        key: DocumentKey::new(kind, of.namespace, of.name),
-        generation: of.generation,
+        key: DocumentKey::new(kind, resource_id.namespace, resource_id.name),
+        generation: resource_id.generation,
         audience: Audience::All,
         body: serde_json::json!(spec).to_string().into(),
     }
@@ -49,7 +53,7 @@ impl AppliedPool {
         let (settings, hosts) =
             encode::delivery_pool(&key.namespace, &spec).map_err(FieldErrors)?;
         Ok(AppliedPool::Delivery(
-            settings.named(&key.name).into(),
+            settings.with_pool_name(&key.name).into(),
             hostname(spec.egress.hostname),
             hosts.into(),
         ))

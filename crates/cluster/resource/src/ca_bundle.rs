@@ -1,7 +1,9 @@
-//! Certificates that are trusted for a next hop, from the Secret that a `caSecretName` names.
+//! CA bundles: certificates that are trusted for a next hop, from the Secret that a `caSecretName`
+//! names.
 //!
-//! They are public, so they travel unsealed. A bundle is called `namespace/secret`, and the
-//! namespace is always that of the resource that names it: no tenant can name another's bundle.
+//! Certificates are public, so they are distributed unencrypted. A bundle is named
+//! `namespace/secret`, and the namespace is always that of the referencing resource, so no tenant
+//! can reference another tenant's bundle.
 
 use std::sync::Arc;
 
@@ -27,7 +29,8 @@ pub enum CaBundleError {
     /// `ca.crt` does not hold valid certificates.
     #[error("has a `ca.crt` that {0}")]
     Content(keys::KeyError),
-    /// The queue would refuse the document, and with it the changes of all other tenants.
+    /// The bundle exceeds the size limit of a config document. The queue would reject it, along
+    /// with all other tenants' changes.
     #[error(
         "has a `ca.crt` with more than {max} KiB of certificates; remove the well-known CAs, \
          which are trusted anyway",
@@ -36,10 +39,12 @@ pub enum CaBundleError {
     TooLarge,
 }
 
-/// Reads a Secret's [`CA_FILE`]. Private keys in it are ignored, and so never published.
+/// Parses the content of a Secret's [`CA_FILE`]. Private keys in the file are ignored, so they are
+/// never distributed.
 ///
 /// # Errors
-/// It is missing, holds no certificate or a damaged one, or does not fit in a document.
+/// Fails if the file is missing, has no certificate or an invalid one, or is too large for a config
+/// document.
 pub fn read_ca_bundle(file: Option<&[u8]>) -> Result<CaBundle, CaBundleError> {
     let file = file.ok_or(CaBundleError::Missing)?;
     let certificates = keys::certificates(file).map_err(CaBundleError::Content)?;
@@ -53,12 +58,17 @@ pub fn read_ca_bundle(file: Option<&[u8]>) -> Result<CaBundle, CaBundleError> {
     Ok(largest.certificates.into())
 }
 
-/// A bundle as a document; `of` names its Secret. For `of_pool` see [`CaBundleBody::of_pool`].
-pub fn ca_bundle(of: ResourceId<'_>, bundle: &CaBundle, of_pool: bool) -> Document {
+/// Encodes a CA bundle as a config document. `resource_id` identifies the bundle's Secret.
+/// `of_pool` is true if a DeliveryPool references it ([`CaBundleBody::of_pool`]).
+pub fn ca_bundle(resource_id: ResourceId<'_>, bundle: &CaBundle, of_pool: bool) -> Document {
     let body = CaBundleBody {
         certificates: bundle.to_vec(),
         of_pool,
     };
-    let key = DocumentKey::new(DocumentKind::CaBundle, of.namespace, of.name);
-    Document::encode(key, of.generation, Audience::All, &body)
+    let key = DocumentKey::new(
+        DocumentKind::CaBundle,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    Document::encode(key, resource_id.generation, Audience::All, &body)
 }

@@ -16,7 +16,7 @@ use crate::document::DocumentKey;
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::{Pacing, SharedLimits};
-use crate::reach::{RecipientDisposition, RecipientRestrictions};
+use crate::recipient_restrictions::{RecipientDisposition, RecipientRestrictions};
 use crate::recipients::Recipients;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::return_path::ReturnPaths;
@@ -27,7 +27,8 @@ use crate::tenancy::{AcceptanceInfo, RemovedDeclarations};
 use crate::token_issuer::TokenIssuer;
 use crate::wildcard::{Declarations, covers, owning_declarations};
 
-/// Kubernetes renews a pod's token after a day at the latest, so no pod needs a longer one.
+/// Default maximum lifetime of a login token. Kubernetes renews a pod's token at least once a day,
+/// so no pod needs a longer one.
 const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
 
 /// Settings of a domain that accepts inbound mail.
@@ -82,9 +83,9 @@ pub struct DkimSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetrySchedule {
     /// Wait after the first deferral.
-    pub first: Duration,
+    pub initial_delay: Duration,
     /// The longest wait.
-    pub max: Duration,
+    pub max_delay: Duration,
     /// Age at which mail is bounced.
     pub give_up_after: Duration,
     /// Age at which a delay notification is sent, or `None` for never.
@@ -101,8 +102,8 @@ impl From<&RetrySpec> for RetrySchedule {
     fn from(spec: &RetrySpec) -> RetrySchedule {
         let hours = |n: u32| Duration::from_secs(u64::from(n) * 3600);
         RetrySchedule {
-            first: Duration::from_secs(spec.first_seconds.into()),
-            max: Duration::from_secs(spec.max_seconds.into()),
+            initial_delay: Duration::from_secs(spec.first_seconds.into()),
+            max_delay: Duration::from_secs(spec.max_seconds.into()),
             give_up_after: hours(spec.give_up_after_hours),
             delay_notice_after: (spec.delay_notice_after_hours > 0)
                 .then(|| hours(spec.delay_notice_after_hours)),
@@ -122,10 +123,11 @@ pub(crate) struct AllowedSender {
 pub struct Catalog {
     /// Why a newer configuration could not be applied, if any.
     pub(crate) outdated: Option<Arc<str>>,
-    /// Resolves a domain to its declaration. The maps below are keyed by declared name.
-    pub(crate) declared: Arc<Declarations>,
+    /// Maps a domain to the RelayDomain declaration that covers it. The catalog's per-domain maps
+    /// are keyed by that declared name, which may be a wildcard.
+    pub(crate) declarations: Arc<Declarations>,
     pub(crate) removed: RemovedDeclarations,
-    /// The private networks in which next hops may be; `None`: all.
+    /// The private networks in which next hops are allowed. `None` allows all.
     pub(crate) next_hop_networks: Option<Vec<IpNet>>,
     /// Maximum lifetime of a login token. `None` uses the default.
     pub(crate) token_lifetime_max: Option<Duration>,
@@ -134,9 +136,9 @@ pub struct Catalog {
     pub(crate) token_issuer: Option<TokenIssuer>,
     pub(crate) inbound: HashMap<Arc<str>, Inbound>,
     /// Routes of removed domains. No new mail is accepted for them.
-    pub(crate) retired: HashMap<Arc<str>, RetiredRoute>,
-    /// Most specific network first, then by tenant and domain: the order in which a null sender
-    /// finds its principal.
+    pub(crate) retired_routes: HashMap<Arc<str>, RetiredRoute>,
+    /// Networks that may send mail, sorted by most specific network, then by tenant and domain.
+    /// Null-sender mail is attributed to the first match.
     pub(crate) allowed_senders: Vec<AllowedSender>,
     /// Indices into `allowed_senders`, by declared domain.
     pub(crate) senders: HashMap<Arc<str>, Vec<usize>>,
@@ -149,7 +151,7 @@ pub struct Catalog {
     /// Token endpoints may be at private addresses.
     pub(crate) private_token_endpoints: bool,
     /// Restrictions on which recipients may receive mail.
-    pub(crate) reachable: RecipientRestrictions,
+    pub(crate) recipient_restrictions: RecipientRestrictions,
     pub(crate) resolvers: Vec<SocketAddr>,
     pub(crate) retry: RetrySchedule,
     pub(crate) log_addresses: AddressDetail,
@@ -169,10 +171,11 @@ pub struct Catalog {
     pub(crate) cluster_namespace: Option<String>,
     pub(crate) sinks: Vec<Arc<Sink>>,
     pub(crate) return_paths: ReturnPaths,
-    /// By `namespace/secret`; `None`: a directory names the Secret, but lacks it.
+    /// CA bundles by `namespace/secret`. A value is `None` if a config directory references the
+    /// Secret but does not contain it.
     pub(crate) ca_bundles: HashMap<Arc<str>, Option<CaBundle>>,
-    /// Names of the bundles that the operator marked as a pool's.
-    pub(crate) pool_cas: Vec<Arc<str>>,
+    /// Names of the CA bundles that the operator marked as referenced by a DeliveryPool.
+    pub(crate) pool_ca_names: Vec<Arc<str>>,
 }
 
 impl Catalog {
@@ -194,17 +197,17 @@ impl Catalog {
     /// Returns the inbound settings for `domain` (lowercase A-labels), or `None` if it is not an
     /// inbound domain.
     pub fn inbound(&self, domain: &str) -> Option<&Inbound> {
-        self.inbound.get(self.declared.inbound(domain)?)
+        self.inbound.get(self.declarations.inbound(domain)?)
     }
 
     /// Returns the principal of a client at `address` that sends from `domain`. For the null sender
     /// (`None`), uses the most specific matching network. The caller must ensure that the address
     /// is the client's own ([`EdgeSettings::client_address`]).
-    pub fn outbound_for(&self, address: IpAddr, domain: Option<&str>) -> Option<&Principal> {
+    pub fn outbound_principal(&self, address: IpAddr, domain: Option<&str>) -> Option<&Principal> {
         let address = address.to_canonical();
         let found = match domain {
             Some(domain) => {
-                let declared = self.declared.outbound(domain)?;
+                let declared = self.declarations.outbound(domain)?;
                 let mut own = self
                     .senders
                     .get(declared)?
@@ -222,11 +225,11 @@ impl Catalog {
 
     /// Returns true if `address` is in a network that may send from some domain.
     pub fn has_principal(&self, address: IpAddr) -> bool {
-        self.outbound_for(address, None).is_some()
+        self.outbound_principal(address, None).is_some()
     }
 
     /// Returns true if `address` is in a network that may send from one of this tenant's domains.
-    pub fn permits(&self, tenant: &str, address: IpAddr) -> bool {
+    pub fn is_tenant_network(&self, tenant: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let mut all = self.allowed_senders.iter();
         all.any(|allowed| {
@@ -247,25 +250,27 @@ impl Catalog {
         &self.smart_hosts
     }
 
-    /// The bundle that a [`Target::ca`] or [`DeliverySettings::ca`] names; `None` while it has not
-    /// arrived.
+    /// Returns the CA bundle that a [`Target::ca`] or [`DeliverySettings::ca`] names, or `None` if
+    /// the node has not received it yet.
     pub fn ca_bundle(&self, name: &str) -> Option<&CaBundle> {
         self.ca_bundles.get(name)?.as_ref()
     }
 
-    /// The bundles of the DeliveryPools' `egress.caSecretName`, for the edges' recipient checks.
+    /// Returns the CA bundles that DeliveryPools reference in `egress.caSecretName`. Edge nodes
+    /// trust them for recipient checks.
     pub fn pool_ca_bundles(&self) -> Vec<CaBundle> {
         let own = self.delivery.iter().flat_map(|pool| &pool.ca);
-        let names = own.chain(&self.pool_cas);
+        let names = own.chain(&self.pool_ca_names);
         names
             .filter_map(|name| self.ca_bundle(name).cloned())
             .collect()
     }
 
-    /// Keeps the bundles that only removed domains name, for the mail that still waits.
-    fn keep_ca_bundles_of(&mut self, before: &Catalog) {
+    /// Copies from the catalog `before` the CA bundles that only removed domains reference, for
+    /// mail that is still queued.
+    fn carry_over_ca_bundles(&mut self, before: &Catalog) {
         let targets = self
-            .retired
+            .retired_routes
             .values()
             .flat_map(|former| former.targets.iter());
         let hosts = self
@@ -292,25 +297,25 @@ impl Catalog {
     /// node runs.
     #[must_use]
     pub fn carry_over_from(mut self, before: &Catalog, now_ms: u64) -> Catalog {
-        for (domain, former) in &before.retired {
-            self.keep_route(domain, former.clone());
+        for (domain, former) in &before.retired_routes {
+            self.add_retired_route(domain, former.clone());
         }
         for (domain, inbound) in &before.inbound {
             if !self.inbound.contains_key(domain) {
                 let targets = inbound.targets.clone();
-                self.keep_route(domain, RetiredRoute::since(now_ms, targets));
+                self.add_retired_route(domain, RetiredRoute::since(now_ms, targets));
             }
         }
-        self.keep_senders_of(before);
-        self.keep_ca_bundles_of(before);
+        self.carry_over_senders(before);
+        self.carry_over_ca_bundles(before);
         self.removed = before.removed.clone();
-        for former in before.declared.all() {
-            let live = self.declared.named(&former.domain);
+        for former in before.declarations.all() {
+            let live = self.declarations.by_name(&former.domain);
             if live.is_none_or(|live| live.tenant != former.tenant) {
                 self.removed.add(&former.domain, &former.tenant, now_ms);
             }
         }
-        let is_declared = |domain: &str| self.declared.named(domain).is_some();
+        let is_declared = |domain: &str| self.declarations.by_name(domain).is_some();
         let signed = before.dkim.iter();
         let gone: Vec<DkimSettings> = signed
             .filter(|dkim| !is_declared(&dkim.domain))
@@ -320,15 +325,17 @@ impl Catalog {
         self
     }
 
-    /// The domains whose mail is to be signed.
+    /// Returns the DKIM settings of each domain whose mail is signed.
     pub fn dkim(&self) -> &[DkimSettings] {
         &self.dkim
     }
 
-    /// The `domain` of the RelayDomain that says who may send from a domain: its own, or a
-    /// wildcard.
+    /// Returns the declared name (the domain itself or a wildcard) of the RelayDomain that controls
+    /// who may send from `domain`.
     pub fn outbound_declaration(&self, domain: &str) -> Option<&str> {
-        self.declared.outbound(domain).map(|declared| &**declared)
+        self.declarations
+            .outbound(domain)
+            .map(|declared| &**declared)
     }
 
     /// Returns the retry schedule for deferred mail.
@@ -351,7 +358,7 @@ impl Catalog {
         self.edge.as_ref()
     }
 
-    /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessName`] for a node's
+    /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessHostnames`] for a node's
     /// effective name.
     pub fn hostname(&self) -> Option<&str> {
         self.hostname.as_deref()
@@ -379,14 +386,14 @@ impl Catalog {
         self.delivery.clone().unwrap_or_default()
     }
 
-    /// Providers, tenants' shares and reply rules: the built-in ones, with the RelayCluster's
-    /// changes.
+    /// Returns the delivery rate settings (provider limits, tenant weights and reply rules): the
+    /// built-in ones with the RelayCluster's overrides.
     pub fn pacing(&self) -> &Arc<Pacing> {
         &self.pacing
     }
 
-    /// The name of the node's DeliveryPool, `default` when none is declared, and the limits of all
-    /// its nodes together.
+    /// Returns the name of the node's DeliveryPool (`default` if none is declared) and the limits
+    /// shared by all its nodes.
     pub fn pool_limits(&self) -> (&str, SharedLimits) {
         match &self.delivery {
             Some(settings) => (&*settings.pool, settings.pool_limits),
@@ -399,12 +406,12 @@ impl Catalog {
         self.private_token_endpoints
     }
 
-    /// How much history queue nodes keep.
+    /// Returns the retention settings for event history on queue nodes.
     pub fn events(&self) -> EventSettings {
         self.events
     }
 
-    /// How recipients are suppressed automatically.
+    /// Returns the settings for automatically adding recipients to the suppression list.
     pub fn suppression(&self) -> SuppressionSettings {
         self.suppression
     }
@@ -426,7 +433,7 @@ impl Catalog {
     }
 
     /// Returns the numbers of inbound domains and permitted networks.
-    pub fn counts(&self) -> (usize, usize) {
+    pub fn domain_and_network_counts(&self) -> (usize, usize) {
         (self.inbound.len(), self.allowed_senders.len())
     }
 
@@ -438,7 +445,8 @@ impl Catalog {
             .map(|(domain, inbound)| (&**domain, inbound))
     }
 
-    /// The tenants and domains that may send, for `check` and `status`.
+    /// Returns each (sender domain, permitted network, principal) combination, for the `check` and
+    /// `status` commands.
     pub fn senders(&self) -> impl Iterator<Item = (&str, IpNet, &Principal)> {
         self.allowed_senders.iter().map(|allowed| {
             (
@@ -449,7 +457,7 @@ impl Catalog {
         })
     }
 
-    /// The account that logs in with this name, in any letter case.
+    /// Returns the account with this username, ignoring case.
     pub fn account(&self, username: &str) -> Option<&Arc<Account>> {
         self.accounts.by_username.get(&normalize_username(username))
     }
@@ -486,17 +494,19 @@ impl Catalog {
         self.token_issuer.as_ref()
     }
 
-    /// The tenant with the nearest declaration of a domain or of one above it. `*` owns nothing.
+    /// Returns the tenant that declares `domain` or its nearest parent domain. A `*` declaration
+    /// confers no ownership.
     pub fn owner_of(&self, domain: &str) -> Option<&str> {
-        self.declared.owner(domain).map(|owner| &*owner.tenant)
+        self.declarations.owner(domain).map(|owner| &*owner.tenant)
     }
 
-    /// Whether the keys of the tenant's declaration `declared` may sign a message whose author is
-    /// in the domain `author`: it was in force at the acceptance, and no other tenant's was nearer.
+    /// Returns true if the DKIM keys of the declared domain `declared` may sign a message with the
+    /// From domain `author`. The tenant's declaration must have been in force when the message was
+    /// accepted, and no other tenant may have had a more specific one.
     pub fn may_sign(&self, declared: &str, author: &str, accepted: AcceptanceInfo<'_>) -> bool {
         let is_other = |tenant: &str| tenant != accepted.tenant;
         let is_taken = |nearer: String| {
-            let live = self.declared.named(&nearer);
+            let live = self.declarations.by_name(&nearer);
             let mut removed = self.removed.removals(&nearer);
             live.is_some_and(|live| is_other(&live.tenant))
                 || removed.any(|(tenant, at_ms)| is_other(tenant) && accepted.at_ms <= at_ms)
@@ -506,7 +516,7 @@ impl Catalog {
     }
 
     fn was_in_force(&self, declared: &str, accepted: AcceptanceInfo<'_>) -> bool {
-        let live = self.declared.named(declared);
+        let live = self.declarations.by_name(declared);
         if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {
             return true;
         }
@@ -526,7 +536,8 @@ impl Catalog {
         })
     }
 
-    /// Adds a return path, unless the nearest declaration of its domain is another tenant's.
+    /// Registers `domain` as the return path domain for mail from `sender`, if the nearest
+    /// declaration of `domain` belongs to `tenant`.
     pub(crate) fn add_return_path(
         &mut self,
         tenant: &Arc<str>,
@@ -546,12 +557,12 @@ impl Catalog {
     /// The return path domain for a tenant's mail from a domain (lower-case A-label), if it has
     /// one.
     pub fn return_path_domain(&self, tenant: &str, sender_domain: &str) -> Option<&str> {
-        let declared = self.declared.sender(sender_domain)?;
+        let declared = self.declarations.sender(sender_domain)?;
         let domain = self.return_paths.by_sender.get(&declared.domain)?;
         (*declared.tenant == *tenant).then_some(&**domain)
     }
 
-    /// The declared sender domains that have a return path domain, in order, each with that domain.
+    /// Returns the (sender domain, return path domain) pairs, sorted by sender domain.
     pub fn return_paths(&self) -> impl Iterator<Item = (&str, &str)> {
         self.return_paths
             .by_sender
@@ -567,9 +578,10 @@ impl Catalog {
             .map(|tenant| &**tenant)
     }
 
-    /// The server that `delivery.catch` names.
+    /// Returns the test inbox server that `delivery.catch` names, which receives caught mail
+    /// instead of the real recipients.
     pub fn inbox(&self) -> Option<&Target> {
-        self.reachable.catch.as_ref()
+        self.recipient_restrictions.catch.as_ref()
     }
 
     /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
@@ -578,7 +590,7 @@ impl Catalog {
             only_to,
             redirect_to,
             catch,
-        } = &self.reachable;
+        } = &self.recipient_restrictions;
         let is_named = only_to.iter().any(|one| one.covers(recipient));
         match redirect_to {
             _ if is_named => RecipientDisposition::Open,
@@ -595,7 +607,7 @@ impl Catalog {
         self.sinks.iter()
     }
 
-    /// Gives each sink the secrets that are found under its [`SinkSecrets::key`].
+    /// Sets each webhook's secrets by calling `find` with its [`SinkSecrets::key`].
     pub fn set_sink_secrets(&mut self, find: impl Fn(&DocumentKey) -> Option<SinkSecrets>) {
         for sink in &mut self.sinks {
             let secrets = find(&SinkSecrets::key(&sink.namespace, &sink.name));

@@ -14,6 +14,7 @@ use crate::ca_bundle::CaBundle;
 use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Document, DocumentKey, DocumentKind};
+use crate::document_store::Documents;
 use crate::edge_settings::EdgeSettings;
 use crate::encode::{self, AccountSecret, FieldError, ResourceSource};
 use crate::error::{InvalidResources, Problem};
@@ -23,12 +24,12 @@ use crate::kind::{
     SmartHostSpec, SubmissionAccountSpec,
 };
 use crate::ownership::{
-    Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, disallowed_networks, foreign_sender,
+    ClaimRejection, Cluster, NAMESPACE_NAME_LABEL, disallowed_networks, foreign_sender,
+    is_namespace_allowed,
 };
 use crate::parse::{self, Resource, SourceLocation, parse_file};
 use crate::route::SmartHost;
 use crate::sink::SinkSecrets;
-use crate::table::Documents;
 use crate::target::qualified_name;
 use crate::validate::parse_network;
 use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};
@@ -36,9 +37,9 @@ use crate::{applied_pool, return_path};
 
 /// The compiled resources of a directory.
 #[derive(Clone, Debug, Default)]
-pub struct Compiled {
-    /// Documents for nodes, sorted by key. Excludes private keys, which the holder of the sealing
-    /// key adds.
+pub struct CompiledResources {
+    /// Config documents for nodes, sorted by key. Excludes private keys, which are encrypted and
+    /// added later by the process that has the sealing key.
     pub documents: Vec<Document>,
     /// Imported DKIM keys whose files must be read.
     pub keys: Vec<KeyFile>,
@@ -74,15 +75,15 @@ pub struct Compiled {
 pub struct KeyFile {
     /// Namespace of the RelayDomain.
     pub namespace: String,
-    /// `<relaydomain>-<selector>`.
+    /// The key's name: `<relaydomain>-<selector>`.
     pub name: String,
-    /// Lower-case A-label.
+    /// The signing domain, as lower-case A-labels.
     pub domain: String,
-    /// The record is at `<selector>._domainkey.<domain>`.
+    /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
     pub selector: String,
     /// The directory under `secrets/` that holds the key.
     pub secret_name: String,
-    /// The domain names smart hosts ([`crate::encode::DkimKeyInfo`]).
+    /// Whether the domain sends through smart hosts (see [`crate::encode::DkimKeyInfo`]).
     pub has_smart_hosts: bool,
 }
 
@@ -92,7 +93,7 @@ pub struct KeyFile {
 pub struct AccountFile {
     /// Namespace of the SubmissionAccount.
     pub namespace: String,
-    /// Its name.
+    /// Name of the SubmissionAccount.
     pub name: String,
     /// The directory under `secrets/` that holds the password.
     pub secret_name: String,
@@ -112,11 +113,11 @@ pub struct CredentialFile {
 /// A CA bundle in the file `secrets/<secret_name>/ca.crt`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CaFile {
-    /// Namespace of the resource that names it.
+    /// Namespace of the resource that references the bundle.
     pub namespace: String,
     /// The directory under `secrets/` that holds the bundle.
     pub secret_name: String,
-    /// The caller fills this in, because the compiler reads no files.
+    /// The bundle's certificates. The caller fills this in, because the compiler reads no files.
     pub bundle: Option<CaBundle>,
 }
 
@@ -131,22 +132,22 @@ impl CaFile {
 /// An EventSink whose secrets are in the directory `secrets/<secret_name>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SinkFile {
-    /// Its [`SinkSecrets::key`].
+    /// The document key for the EventSink's secrets ([`SinkSecrets::key`]).
     pub key: DocumentKey,
     /// The directory under `secrets/` that holds the secrets.
     pub secret_name: String,
-    /// The caller fills this in, because the compiler reads no files.
+    /// The webhook's secrets. The caller fills this in, because the compiler reads no files.
     pub secrets: Option<SinkSecrets>,
 }
 
-impl Compiled {
+impl CompiledResources {
     /// Returns true if no resource was declared.
     pub fn is_empty(&self) -> bool {
         self.documents.is_empty() && self.pools.is_empty()
     }
 
     /// How many RelayDomains were declared.
-    pub fn domains(&self) -> usize {
+    pub fn domain_count(&self) -> usize {
         self.count(DocumentKind::RelayDomain)
     }
 
@@ -184,11 +185,14 @@ impl Compiled {
         });
         let sinks: BTreeMap<_, _> = self.sinks.iter().map(|sink| (&sink.key, sink)).collect();
         catalog.set_sink_secrets(|key| sinks.get(key)?.secrets.clone());
-        let signed = catalog.dkim.iter_mut().map(|of| (of.domain.clone(), of));
+        let signed = catalog
+            .dkim
+            .iter_mut()
+            .map(|settings| (settings.domain.clone(), settings));
         let mut signed: HashMap<_, _> = signed.collect();
         for key in &self.keys {
-            if let Some(of) = signed.get_mut(key.domain.as_str()) {
-                of.keys.push((
+            if let Some(settings) = signed.get_mut(key.domain.as_str()) {
+                settings.keys.push((
                     key.selector.as_str().into(),
                     key.secret_name.as_str().into(),
                 ));
@@ -204,11 +208,13 @@ pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResource
     Ok(compile_dir(files)?.catalog())
 }
 
-/// Compiles the resources of a directory, given as (file name, text), to documents.
+/// Compiles the resources of a directory, given as (file name, text), to config documents.
 ///
 /// # Errors
-/// All faults, together.
-pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, InvalidResources> {
+/// Returns all validation errors together.
+pub fn compile_dir(
+    mut files: Vec<(String, String)>,
+) -> Result<CompiledResources, InvalidResources> {
     // Directory order is arbitrary, but errors must have a stable order.
     files.sort();
     let mut problems = Vec::new();
@@ -218,49 +224,53 @@ pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid
     }
     let compiler = Compiler {
         problems,
-        compiled: Compiled::default(),
+        compiled: CompiledResources::default(),
         cluster: None,
         restricts_networks: false,
-        signed: HashSet::new(),
-        senders: HashMap::new(),
-        logins: HashMap::new(),
+        signed_domains: HashSet::new(),
+        account_sender_domains: HashMap::new(),
+        credential_namespaces: HashMap::new(),
     };
     compiler.compile(&documents)
 }
 
 struct Compiler<'a> {
     problems: Vec<Problem>,
-    compiled: Compiled,
+    compiled: CompiledResources,
     /// The RelayCluster and its namespace, if declared. Its restrictions apply as on Kubernetes.
     cluster: Option<(&'a str, &'a RelayClusterSpec)>,
     /// The RelayCluster sets `access.networks`, even if empty.
     restricts_networks: bool,
     /// The (tenant, domain) pairs with imported DKIM keys.
-    signed: HashSet<(&'a str, String)>,
-    /// By tenant: the domains that accounts send from (true), and wildcards that cover one (false).
-    senders: HashMap<(&'a str, String), bool>,
-    /// The first namespace that logs in with each Secret.
-    logins: HashMap<String, String>,
+    signed_domains: HashSet<(&'a str, String)>,
+    /// Keyed by (tenant, domain). The value is true for a domain that an account sends from, and
+    /// false for a wildcard that only covers such a domain.
+    account_sender_domains: HashMap<(&'a str, String), bool>,
+    /// For each smart host credential Secret, the first namespace that references it.
+    credential_namespaces: HashMap<String, String>,
 }
 
 impl<'a> Compiler<'a> {
-    fn compile(mut self, documents: &'a [parse::Document]) -> Result<Compiled, InvalidResources> {
+    fn compile(
+        mut self,
+        documents: &'a [parse::Document],
+    ) -> Result<CompiledResources, InvalidResources> {
         self.reject_duplicates(documents);
         // Compile the cluster first, since it restricts the domains.
         for document in documents {
             self.compile_cluster_or_pool(document);
         }
-        self.find_signed(documents);
-        self.find_senders(documents);
+        self.collect_signed_domains(documents);
+        self.collect_account_senders(documents);
         let mut claims: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
             if let Resource::RelayDomain(spec) = &document.resource {
-                self.domain(document, spec, &mut claims);
+                self.compile_domain(document, spec, &mut claims);
             }
         }
-        self.accounts(documents);
-        self.sinks(documents);
-        self.named_domains(documents);
+        self.compile_accounts(documents);
+        self.compile_sinks(documents);
+        self.check_referenced_domains(documents);
         self.warn_of_unused_pacing(documents);
         self.compiled.credentials.sort();
         self.compiled.credentials.dedup();
@@ -276,14 +286,14 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn find_signed(&mut self, documents: &'a [parse::Document]) {
+    fn collect_signed_domains(&mut self, documents: &'a [parse::Document]) {
         for document in documents {
             if let Resource::RelayDomain(spec) = &document.resource
                 && let Some(outbound) = &spec.outbound
                 && outbound.dkim.mode == DkimMode::Imported
                 && let Ok(domain) = parse_declared(&spec.domain)
             {
-                self.signed.insert((&document.tenant, domain));
+                self.signed_domains.insert((&document.tenant, domain));
             }
         }
     }
@@ -295,112 +305,125 @@ impl<'a> Compiler<'a> {
         for document in documents {
             let (key, text) = match document.resource.kind() {
                 "RelayDomain" | "SubmissionAccount" | "EventSink" => (
-                    document.place.resource.clone().unwrap_or_default(),
+                    document.location.resource.clone().unwrap_or_default(),
                     "was declared already".to_owned(),
                 ),
                 kind => (kind.into(), format!("one {kind} a directory; another is")),
             };
             match seen.get(&key) {
                 Some(first) => {
-                    let text = format!("{text} in {}; keep one of them", first.at());
-                    self.problems.push(document.place.problem("", text));
+                    let text = format!("{text} in {}; keep one of them", first.file_and_line());
+                    self.problems.push(document.location.problem("", text));
                 }
                 None => {
-                    seen.insert(key, &document.place);
+                    seen.insert(key, &document.location);
                 }
             }
         }
     }
 
     fn compile_cluster_or_pool(&mut self, document: &'a parse::Document) {
-        let place = &document.place;
+        let location = &document.location;
         match &document.resource {
             Resource::RelayCluster(spec) => {
                 self.cluster = Some((&document.tenant, spec));
-                self.restricts_networks = place.is_present(&["spec", "access", "networks"]);
+                self.restricts_networks = location.is_present(&["spec", "access", "networks"]);
                 if spec.access.ownership() == DomainOwnership::DNS {
                     let text = "only the operator asks the DNS who owns a domain; write `domainOwnership: Trust`";
                     self.problems
-                        .push(place.problem("spec.access.domainOwnership", text));
+                        .push(location.problem("spec.access.domainOwnership", text));
                 }
-                let compiled = self.faults(place, encode::relay_cluster(document.named(), spec));
+                let compiled = self.value_or_record_errors(
+                    location,
+                    encode::relay_cluster(document.resource_id(), spec),
+                );
                 self.compiled.documents.extend(compiled);
             }
             Resource::EdgePool(spec) => {
-                let pool = applied_pool::document(DocumentKind::EdgePool, document.named(), spec);
+                let pool = applied_pool::encode_pool_document(
+                    DocumentKind::EdgePool,
+                    document.resource_id(),
+                    spec,
+                );
                 self.compiled.pool_documents.push(pool);
-                self.compiled.edge = self.faults(place, encode::edge_pool(spec));
+                self.compiled.edge = self.value_or_record_errors(location, encode::edge_pool(spec));
                 self.compiled.edge_hostname = pool_hostname(spec.hostname.as_deref());
             }
             Resource::DeliveryPool(spec) => {
-                let pool =
-                    applied_pool::document(DocumentKind::DeliveryPool, document.named(), spec);
+                let pool = applied_pool::encode_pool_document(
+                    DocumentKind::DeliveryPool,
+                    document.resource_id(),
+                    spec,
+                );
                 self.compiled.pool_documents.push(pool);
                 self.compiled.delivery_hostname = pool_hostname(spec.egress.hostname.as_deref());
                 if spec.egress.proxy.is_some() {
                     let text = "only the operator applies this field; remove it, and set \
                                 HTTPS_PROXY, HTTP_PROXY and NO_PROXY for the delivery nodes";
-                    self.problems.push(place.problem("spec.egress.proxy", text));
+                    self.problems
+                        .push(location.problem("spec.egress.proxy", text));
                 }
-                self.credentials(document, spec.smart_hosts());
-                self.ca_files(document, spec.ca_secrets());
+                self.collect_credentials(document, spec.smart_hosts());
+                self.collect_ca_files(document, spec.ca_secrets());
                 let compiled = encode::delivery_pool(&document.tenant, spec);
-                if let Some((settings, smart_hosts)) = self.faults(place, compiled) {
-                    self.compiled.delivery = Some(settings.named(&document.name));
+                if let Some((settings, smart_hosts)) =
+                    self.value_or_record_errors(location, compiled)
+                {
+                    self.compiled.delivery = Some(settings.with_pool_name(&document.name));
                     self.compiled.smart_hosts = smart_hosts;
                 }
             }
             Resource::QueuePool(spec) => {
-                self.faults(place, encode::queue_pool(spec));
+                self.value_or_record_errors(location, encode::queue_pool(spec));
             }
             Resource::RelayDomain(_) | Resource::SubmissionAccount(_) | Resource::EventSink(_) => {
                 return;
             }
         }
         if !matches!(document.resource, Resource::RelayCluster(_)) {
-            self.compiled.pools.extend(place.resource.clone());
+            self.compiled.pools.extend(location.resource.clone());
         }
     }
 
-    fn domain(
+    fn compile_domain(
         &mut self,
         document: &'a parse::Document,
         spec: &RelayDomainSpec,
         claims: &mut HashMap<String, &'a SourceLocation>,
     ) {
-        let place = &document.place;
+        let location = &document.location;
         let domain = match parse_declared(&spec.domain) {
             Ok(domain) => domain,
             Err(error) => {
                 return self
                     .problems
-                    .push(place.problem("spec.domain", error.to_string()));
+                    .push(location.problem("spec.domain", error.to_string()));
             }
         };
         if let Some(first) = claims.get(&domain) {
             let resource = first.resource.as_deref().unwrap_or_default();
             let text = format!(
                 "{domain} is declared by {resource} in {} too; keep one of them",
-                first.at()
+                first.file_and_line()
             );
-            return self.problems.push(place.problem("spec.domain", text));
+            return self.problems.push(location.problem("spec.domain", text));
         }
-        claims.insert(domain.clone(), place);
-        self.warn(document, spec, &domain);
-        let compiled = encode::relay_domain(document.named(), spec, ResourceSource::Files);
+        claims.insert(domain.clone(), location);
+        self.warn_about_domain(document, spec, &domain);
+        let compiled = encode::relay_domain(document.resource_id(), spec, ResourceSource::Files);
         self.compiled
             .documents
-            .extend(record_faults(&mut self.problems, place, compiled));
-        for refusal in self.refusals(document, spec) {
+            .extend(record_field_errors(&mut self.problems, location, compiled));
+        for refusal in self.access_violations(document, spec) {
             self.problems
-                .push(place.problem(refusal.field(), refusal.to_string()));
+                .push(location.problem(refusal.field(), refusal.to_string()));
         }
         let outbound = spec.outbound.iter();
-        self.credentials(
+        self.collect_credentials(
             document,
             outbound.flat_map(|outbound| &outbound.smart_hosts),
         );
-        self.ca_files(document, spec.ca_secrets());
+        self.collect_ca_files(document, spec.ca_secrets());
         let has_smart_hosts =
             (spec.outbound.iter()).any(|outbound| !outbound.smart_hosts.is_empty());
         let dkim = spec.outbound.as_ref().map(|outbound| &outbound.dkim);
@@ -417,17 +440,22 @@ impl<'a> Compiler<'a> {
     }
 
     /// Warns about settings that are valid but probably mistakes.
-    fn warn(&mut self, document: &parse::Document, spec: &RelayDomainSpec, domain: &str) {
-        let place = &document.place;
+    fn warn_about_domain(
+        &mut self,
+        document: &parse::Document,
+        spec: &RelayDomainSpec,
+        domain: &str,
+    ) {
+        let location = &document.location;
         // A wildcard without its own keys uses its parent domain's.
         let above = (document.tenant.as_str(), apex(domain).to_owned());
-        let is_signed = self.signed.contains(&above);
+        let is_signed = self.signed_domains.contains(&above);
         let has_account = self.has_account(&document.tenant, domain);
         let mut warn = |field: &str, text: String| {
-            self.compiled.warnings.push(place.problem(field, text));
+            self.compiled.warnings.push(location.problem(field, text));
         };
         for field in ["inbound", "outbound"] {
-            if place.is_left_empty(&["spec", field]) {
+            if location.is_left_empty(&["spec", field]) {
                 let text = format!(
                     "nothing stands behind it, so it says nothing; write `{field}: {{}}`, or take the line out"
                 );
@@ -463,23 +491,27 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the domain's violations of the RelayCluster's access rules.
-    fn refusals(&self, document: &parse::Document, spec: &RelayDomainSpec) -> Vec<Refusal> {
+    fn access_violations(
+        &self,
+        document: &parse::Document,
+        spec: &RelayDomainSpec,
+    ) -> Vec<ClaimRejection> {
         let Some((namespace, cluster)) = self.cluster else {
             return Vec::new();
         };
         let access = &cluster.access;
         let own = [(NAMESPACE_NAME_LABEL.to_owned(), document.tenant.clone())];
-        if !admits(
+        if !is_namespace_allowed(
             Cluster { namespace, access },
             &document.tenant,
             &BTreeMap::from(own),
         ) {
             let namespace = document.tenant.clone();
-            return vec![Refusal::NamespaceNotAllowed { namespace }];
+            return vec![ClaimRejection::NamespaceNotAllowed { namespace }];
         }
         if spec.domain == EVERY_DOMAIN && document.tenant != namespace {
             let namespace = document.tenant.clone();
-            return vec![Refusal::EveryDomain { namespace }];
+            return vec![ClaimRejection::EveryDomain { namespace }];
         }
         if !self.restricts_networks && document.tenant == namespace {
             return Vec::new();
@@ -492,15 +524,15 @@ impl<'a> Compiler<'a> {
         disallowed_networks(spec, &bound)
     }
 
-    fn faults<T>(
+    fn value_or_record_errors<T>(
         &mut self,
-        place: &SourceLocation,
+        location: &SourceLocation,
         result: Result<T, Vec<FieldError>>,
     ) -> Option<T> {
-        record_faults(&mut self.problems, place, result)
+        record_field_errors(&mut self.problems, location, result)
     }
 
-    fn find_senders(&mut self, documents: &'a [parse::Document]) {
+    fn collect_account_senders(&mut self, documents: &'a [parse::Document]) {
         for document in documents {
             if let Resource::SubmissionAccount(spec) = &document.resource {
                 let senders = spec
@@ -510,9 +542,12 @@ impl<'a> Compiler<'a> {
                 let tenant = document.tenant.as_str();
                 for sender in senders {
                     for wildcard in covering_wildcards(sender.domain()) {
-                        self.senders.entry((tenant, wildcard)).or_insert(false);
+                        self.account_sender_domains
+                            .entry((tenant, wildcard))
+                            .or_insert(false);
                     }
-                    self.senders.insert((tenant, sender.domain().into()), true);
+                    self.account_sender_domains
+                        .insert((tenant, sender.domain().into()), true);
                 }
             }
         }
@@ -521,13 +556,13 @@ impl<'a> Compiler<'a> {
     /// Returns true if one of the tenant's accounts sends from the declared domain, or from one
     /// that it covers.
     fn has_account(&self, tenant: &str, declared: &str) -> bool {
-        let find = |domain: String| self.senders.get(&(tenant, domain)).copied();
+        let find = |domain: String| self.account_sender_domains.get(&(tenant, domain)).copied();
         find(declared.into()).is_some()
             || covering_wildcards(declared).any(|it| find(it) == Some(true))
     }
 
     /// Compiles accounts. Runs after the domains, because it checks domain ownership.
-    fn accounts(&mut self, documents: &'a [parse::Document]) {
+    fn compile_accounts(&mut self, documents: &'a [parse::Document]) {
         let domains = documents
             .iter()
             .filter_map(|document| match &document.resource {
@@ -540,32 +575,32 @@ impl<'a> Compiler<'a> {
             let Resource::SubmissionAccount(spec) = &document.resource else {
                 continue;
             };
-            let (place, named) = (&document.place, document.named());
+            let (location, named) = (&document.location, document.resource_id());
             let secret = AccountSecret::default();
             let username = encode::account_username(named, spec, &secret);
             if let Some(first) = names.get(&normalize_username(&username)) {
                 let resource = first.resource.as_deref().unwrap_or_default();
                 let text = format!(
                     "`{username}` is the name of {resource} in {} too; write another username here or there",
-                    first.at()
+                    first.file_and_line()
                 );
-                self.problems.push(place.problem("spec.username", text));
+                self.problems.push(location.problem("spec.username", text));
             } else {
-                names.insert(normalize_username(&username), place);
+                names.insert(normalize_username(&username), location);
             }
             let compiled = encode::submission_account(named, spec, &secret);
-            let compiled = self.faults(place, compiled);
+            let compiled = self.value_or_record_errors(location, compiled);
             self.compiled.documents.extend(compiled);
             if !verifiers_share_salt(&spec.verifiers) {
                 let text = "it is hashed with another salt or other iterations than the first, so clients that log in by SCRAM are refused \
                             with this password; `postroad account password` makes two that go together";
-                let problem = place.problem("spec.verifiers[1]", text);
+                let problem = location.problem("spec.verifiers[1]", text);
                 self.compiled.warnings.push(problem);
             }
             if spec.service_account_name.is_some() {
                 let text = "there are ServiceAccounts on Kubernetes only; write verifiers, as `postroad account` makes them";
                 self.problems
-                    .push(place.problem("spec.serviceAccountName", text));
+                    .push(location.problem("spec.serviceAccountName", text));
             }
             if let Some(secret_name) = &spec.secret_name {
                 self.compiled.accounts.push(AccountFile {
@@ -577,13 +612,17 @@ impl<'a> Compiler<'a> {
             }
             for refusal in domains.foreign_senders(&document.tenant, spec) {
                 self.problems
-                    .push(place.problem(refusal.field(), refusal.to_string()));
+                    .push(location.problem(refusal.field(), refusal.to_string()));
             }
         }
     }
 
     /// Records the CA bundles that a resource references.
-    fn ca_files<'s>(&mut self, document: &parse::Document, names: impl Iterator<Item = &'s str>) {
+    fn collect_ca_files<'s>(
+        &mut self,
+        document: &parse::Document,
+        names: impl Iterator<Item = &'s str>,
+    ) {
         self.compiled.ca_files.extend(names.map(|name| CaFile {
             namespace: document.tenant.clone(),
             secret_name: name.to_owned(),
@@ -592,7 +631,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Records the smart host credentials whose files must be read.
-    fn credentials<'s>(
+    fn collect_credentials<'s>(
         &mut self,
         document: &parse::Document,
         smart_hosts: impl Iterator<Item = &'s SmartHostSpec>,
@@ -604,7 +643,7 @@ impl<'a> Compiler<'a> {
             secret_name: auth.secret().to_owned(),
         });
         for file in files {
-            let first = self.logins.entry(file.secret_name.clone());
+            let first = self.credential_namespaces.entry(file.secret_name.clone());
             let first = first.or_insert_with(|| file.namespace.clone());
             if *first != file.namespace {
                 let text = format!(
@@ -613,23 +652,23 @@ impl<'a> Compiler<'a> {
                 );
                 self.compiled
                     .warnings
-                    .push(document.place.problem("spec", text));
+                    .push(document.location.problem("spec", text));
             }
             self.compiled.credentials.extend([file]);
         }
     }
 
-    fn sinks(&mut self, documents: &[parse::Document]) {
+    fn compile_sinks(&mut self, documents: &[parse::Document]) {
         let home = self.cluster.map_or(DEFAULT_NAMESPACE, |(home, _)| home);
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for document in documents {
             let Resource::EventSink(spec) = &document.resource else {
                 continue;
             };
-            let (place, tenant) = (&document.place, &document.tenant);
+            let (location, tenant) = (&document.location, &document.tenant);
             if let Some((namespace, cluster)) = self.cluster {
                 let labels = BTreeMap::from([(NAMESPACE_NAME_LABEL.to_owned(), tenant.clone())]);
-                if !admits(
+                if !is_namespace_allowed(
                     Cluster {
                         namespace,
                         access: &cluster.access,
@@ -641,19 +680,19 @@ impl<'a> Compiler<'a> {
                         "the RelayCluster does not admit namespace {tenant}; see its access.allowedNamespaces"
                     );
                     self.problems
-                        .push(place.problem("metadata.namespace", text));
+                        .push(location.problem("metadata.namespace", text));
                 }
                 if cluster.events.days == 0 {
                     let text = "the sink gets no events, because history is off; set the RelayCluster's events.days";
-                    self.compiled.warnings.push(place.problem("", text));
+                    self.compiled.warnings.push(location.problem("", text));
                 }
             }
             let count = counts.entry(tenant).or_default();
             let earlier = *count;
             *count += 1;
-            let compiled = self.faults(
-                place,
-                encode::event_sink(document.named(), spec, home, earlier),
+            let compiled = self.value_or_record_errors(
+                location,
+                encode::event_sink(document.resource_id(), spec, home, earlier),
             );
             self.compiled.documents.extend(compiled);
             self.compiled.sinks.push(SinkFile {
@@ -664,9 +703,9 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Checks the fields of RelayDomains that name further domains: return paths and smart hosts'
-    /// senders.
-    fn named_domains(&mut self, documents: &[parse::Document]) {
+    /// Validates the RelayDomain fields that reference other domains: return paths and smart hosts'
+    /// sender addresses.
+    fn check_referenced_domains(&mut self, documents: &[parse::Document]) {
         let domains = documents
             .iter()
             .filter_map(|document| match &document.resource {
@@ -682,14 +721,14 @@ impl<'a> Compiler<'a> {
         for (document, spec) in domains {
             let is_foreign = |declared: &str| Some(*holders.get(declared)? != document.tenant);
             if let Some((field, text)) = foreign_sender(spec, is_foreign) {
-                self.problems.push(document.place.problem(field, text));
+                self.problems.push(document.location.problem(field, text));
             }
             let holds = |declared: &str| is_foreign(declared) == Some(false);
             if let Err(error) = return_path::check(spec, holds) {
                 self.problems.push(
                     document
-                        .place
-                        .problem(return_path::FIELD, error.to_string()),
+                        .location
+                        .problem(return_path::RETURN_PATH_FIELD, error.to_string()),
                 );
             }
         }
@@ -706,7 +745,7 @@ impl<'a> Compiler<'a> {
             {
                 for (field, text) in unused_pacing(&spec.pacing, &self.compiled.catalog()) {
                     let field = format!("spec.pacing.{field}");
-                    let warning = document.place.problem(field, text);
+                    let warning = document.location.problem(field, text);
                     self.compiled.warnings.push(warning);
                 }
             }
@@ -719,10 +758,10 @@ fn pool_hostname(hostname: Option<&str>) -> Option<String> {
     parse_hostname(hostname?).ok().flatten()
 }
 
-/// Returns the value, or records its faults and returns `None`.
-fn record_faults<T>(
+/// Returns the value, or appends the field errors to `problems` and returns `None`.
+fn record_field_errors<T>(
     problems: &mut Vec<Problem>,
-    place: &SourceLocation,
+    location: &SourceLocation,
     result: Result<T, Vec<FieldError>>,
 ) -> Option<T> {
     match result {
@@ -731,14 +770,14 @@ fn record_faults<T>(
             problems.extend(
                 faults
                     .into_iter()
-                    .map(|fault| place.problem(fault.field, fault.text)),
+                    .map(|fault| location.problem(fault.field, fault.text)),
             );
             None
         }
     }
 }
 
-/// The wildcards that cover a domain.
+/// Returns the wildcard names that match `domain`, including `*`.
 fn covering_wildcards(domain: &str) -> impl Iterator<Item = String> {
     wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
 }
@@ -751,12 +790,14 @@ fn verifiers_share_salt(verifiers: &[String]) -> bool {
     verifiers.windows(2).all(|two| two[0].shares_salt(&two[1]))
 }
 
-/// Returns the field path and a warning for each entry that cannot match.
+/// Returns the field path and a warning for each entry of `spec.pacing` that can never match any
+/// mail.
 fn unused_pacing(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let tenants = catalog.known_names().tenants;
     for (n, tenant) in spec.tenants.iter().enumerate() {
-        // A directory without RelayDomains may be applied beside others that have them.
+        // Skip the check if the directory has no RelayDomains, because they may be applied from
+        // another directory.
         if !tenants.is_empty() && !tenants.contains(&tenant.name) {
             let text = format!(
                 "no RelayDomain in this directory has the namespace {}, so this entry matches none \

@@ -19,7 +19,7 @@ use crate::encode::FieldErrors;
 use crate::hostname::{HostnameError, parse_hostname};
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::Pacing;
-use crate::reach::RecipientRestrictions;
+use crate::recipient_restrictions::RecipientRestrictions;
 use crate::recipients::Recipients;
 use crate::reply_rule::PatternError;
 use crate::route::SmartHost;
@@ -73,7 +73,7 @@ pub(crate) enum DecodeError {
     /// The token issuer's key set is invalid.
     #[error(transparent)]
     Jwks(#[from] sasl::token::KeysError),
-    /// A newer version wrote the sink.
+    /// An EventSink lists an unknown event kind, probably written by a newer version.
     #[error(transparent)]
     EventKind(#[from] UnknownEventKind),
     /// A pool's JSON does not match this version's spec.
@@ -100,10 +100,10 @@ pub(crate) enum DecodeError {
     /// A port does not fit in 16 bits.
     #[error("port {0} is not valid: ports are 1 to 65535")]
     Port(u32),
-    /// A newer version wrote the target.
+    /// A target has an unknown TLS policy number, probably written by a newer version.
     #[error("this program knows no TLS policy {0}; upgrade it")]
     UnknownTlsPolicy(u32),
-    /// A newer version wrote the DKIM key.
+    /// A DKIM key has an unknown algorithm number, probably written by a newer version.
     #[error("this program knows no signing algorithm {0}; upgrade it")]
     UnknownAlgorithm(u32),
     /// The token issuer has no name or no supported key.
@@ -118,7 +118,7 @@ pub(crate) struct Cluster {
     pub log_addresses: AddressDetail,
     pub hostname: Option<Arc<str>>,
     pub private_token_endpoints: bool,
-    pub reachable: RecipientRestrictions,
+    pub recipient_restrictions: RecipientRestrictions,
     pub events: EventSettings,
     pub suppression: SuppressionSettings,
     pub sink_networks: Vec<IpNet>,
@@ -148,24 +148,24 @@ pub(crate) struct Outbound {
     pub return_path: Option<Arc<str>>,
 }
 
-/// A DKIM key, still sealed.
+/// A DKIM key whose private part is still encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// Lower-case A-label.
+    /// The signing domain, as lower-case A-labels.
     pub domain: String,
-    /// The record is at `<selector>._domainkey.<domain>`.
+    /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
     pub selector: String,
     /// The signature algorithm.
     pub algorithm: DkimAlgorithm,
     /// The key is used for signing. Otherwise it was only distributed in advance.
     pub active: bool,
-    /// The private key.
+    /// The encrypted private key.
     pub sealed: Sealed,
 }
 
 /// A decoded account, before its domains are resolved.
 #[derive(Clone, Debug)]
-pub(crate) struct Login {
+pub(crate) struct DecodedAccount {
     pub username: Arc<str>,
     pub verifiers: Vec<Verifier>,
     pub senders: Arc<[AddressPattern]>,
@@ -210,7 +210,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
         },
         hostname: parse_hostname(&body.hostname)?.map(Into::into),
         private_token_endpoints: body.private_token_endpoints,
-        reachable,
+        recipient_restrictions: reachable,
         events: body
             .events
             .map_or_else(EventSettings::default, |events| EventSettings {
@@ -343,11 +343,11 @@ pub(crate) fn signing_key(body: KeyBody) -> Result<Key, DecodeError> {
     })
 }
 
-pub(crate) fn login(body: AccountBody) -> Result<Login, DecodeError> {
+pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, DecodeError> {
     let verifiers = body.verifiers.iter().map(|text| text.parse::<Verifier>());
     let networks = body.networks.iter().map(|text| parse_network(text));
     let senders = body.senders.iter().map(|text| AddressPattern::parse(text));
-    Ok(Login {
+    Ok(DecodedAccount {
         username: body.username.into(),
         verifiers: verifiers.collect::<Result<_, _>>()?,
         senders: senders.collect::<Result<_, _>>()?,

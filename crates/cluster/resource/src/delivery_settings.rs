@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::kind::{Dane, DeliveryPoolSpec, IpFamily, MtaSts};
 use crate::shared_limits::{self, SharedLimits};
 
-/// Name of the pool of nodes for which no DeliveryPool is declared.
+/// Pool name used by delivery nodes for which no DeliveryPool is declared.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
 /// Settings of one delivery node.
@@ -14,9 +14,10 @@ pub(crate) const DEFAULT_POOL: &str = "default";
 pub struct DeliverySettings {
     /// Maximum open connections in total.
     pub connections: usize,
-    /// Open connections to one site: all destinations with the same MX hosts count together.
+    /// Maximum open connections to one next hop. All destinations with the same MX hosts count as
+    /// one.
     pub connections_per_site: usize,
-    /// Messages before a connection is closed.
+    /// Maximum messages sent on one connection before it is closed.
     pub messages_per_connection: usize,
     /// TCP connect timeout.
     pub connect_timeout: Duration,
@@ -25,7 +26,7 @@ pub struct DeliverySettings {
     /// Timeout for the reply to the final dot.
     pub final_reply_timeout: Duration,
     /// How long a node waits for its transactions at shutdown.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// Next hops are reached over IPv4 only.
     pub ipv4_only: bool,
     /// Whether MTA-STS policies are obeyed.
@@ -34,7 +35,8 @@ pub struct DeliverySettings {
     pub mta_sts_exceptions: Arc<[Arc<str>]>,
     /// Whether TLSA records are obeyed.
     pub dane: Dane,
-    /// The bundle that is trusted for every connection: a name for [`crate::Catalog::ca_bundle`].
+    /// Name of the CA bundle that is trusted for every connection. Look it up with
+    /// [`crate::Catalog::ca_bundle`].
     pub ca: Option<Arc<str>>,
     /// Name of the pool. Nodes with the same name share `pool_limits`.
     pub pool: Arc<str>,
@@ -43,7 +45,8 @@ pub struct DeliverySettings {
 }
 
 impl DeliverySettings {
-    /// The settings that need no parsing. [`crate::encode::delivery_pool`] adds the others.
+    /// Builds the settings from the fields of `pool` that need no parsing.
+    /// [`crate::encode::delivery_pool`] fills in the remaining fields.
     pub(crate) fn new(pool: &DeliveryPoolSpec) -> DeliverySettings {
         let (limits, timeouts) = (&pool.limits, &pool.timeouts);
         DeliverySettings {
@@ -53,7 +56,7 @@ impl DeliverySettings {
             connect_timeout: Duration::from_secs(timeouts.connect_seconds.into()),
             reply_timeout: Duration::from_secs(timeouts.reply_seconds.into()),
             final_reply_timeout: Duration::from_secs(timeouts.final_reply_seconds.into()),
-            drain: Duration::from_secs(pool.drain_seconds.into()),
+            drain_timeout: Duration::from_secs(pool.drain_seconds.into()),
             ipv4_only: pool.egress.ip_family == Some(IpFamily::Ipv4),
             mta_sts: pool.mta_sts,
             mta_sts_exceptions: Arc::default(),
@@ -61,12 +64,12 @@ impl DeliverySettings {
             ca: None,
             pool: DEFAULT_POOL.into(),
             pool_limits: SharedLimits::default()
-                .with_overrides(shared_limits::written(&pool.pool_limits)),
+                .with_overrides(shared_limits::encode_limits(&pool.pool_limits)),
         }
     }
 
     /// Sets the pool's name, which is not part of its spec.
-    pub(crate) fn named(self, name: &str) -> DeliverySettings {
+    pub(crate) fn with_pool_name(self, name: &str) -> DeliverySettings {
         DeliverySettings {
             pool: name.into(),
             ..self

@@ -11,9 +11,9 @@ use keys::{KeyAlgorithm, KeyError, PrivateKey, base64};
 use crate::kind::DkimAlgorithm;
 
 /// Maximum length of a character string in a TXT record (RFC 1035 section 3.3.14).
-const STRING_BYTES_MAX: usize = 255;
+const TXT_STRING_BYTES_MAX: usize = 255;
 /// The DNS label under which a domain's keys are published.
-const LABEL: &str = "_domainkey";
+const DOMAINKEY_LABEL: &str = "_domainkey";
 
 /// A DKIM public key, as published in DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct PublicKey {
 
 /// The result of comparing a published record with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comparison {
+pub enum RecordComparison {
     /// The record matches the key.
     Same,
     /// The record is invalid or holds another key.
@@ -76,7 +76,7 @@ impl PublicKey {
         (!bytes.is_empty()).then_some(PublicKey { algorithm, bytes })
     }
 
-    /// The record's text.
+    /// Formats the key as the text of its DNS TXT record.
     pub fn record(&self) -> String {
         let kind = match self.algorithm {
             DkimAlgorithm::RSA2048 => "rsa",
@@ -85,21 +85,21 @@ impl PublicKey {
         format!("v=DKIM1; k={kind}; p={}", base64::encode(&self.bytes))
     }
 
-    /// Compares with a record that was found.
-    pub fn compare(&self, found: &str) -> Comparison {
+    /// Compares this key with the text of a TXT record found in DNS.
+    pub fn compare(&self, found: &str) -> RecordComparison {
         let Some(tags) = tags(found) else {
-            return Comparison::Other;
+            return RecordComparison::Other;
         };
         // RFC 6376 section 3.6.1: `v` may be absent.
         let version = tags.get("v").map_or("DKIM1", String::as_str);
         match tags.get("p") {
-            Some(bytes) if bytes.is_empty() && version == "DKIM1" => Comparison::Revoked,
+            Some(bytes) if bytes.is_empty() && version == "DKIM1" => RecordComparison::Revoked,
             Some(_)
                 if version == "DKIM1" && PublicKey::from_record(found).as_ref() == Some(self) =>
             {
-                Comparison::Same
+                RecordComparison::Same
             }
-            _ => Comparison::Other,
+            _ => RecordComparison::Other,
         }
     }
 }
@@ -122,7 +122,7 @@ pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, GenerateError> {
         }
         DkimAlgorithm::Ed25519 => {
             let pair = Ed25519KeyPair::generate().map_err(|_| GenerateError)?;
-            // OpenSSL reads only version 1.
+            // Encode as PKCS#8 version 1, the only version that OpenSSL reads.
             let der = pair.to_pkcs8v1().map_err(|_| GenerateError)?;
             der.as_ref().into()
         }
@@ -135,7 +135,7 @@ pub const REVOKED_RECORD: &str = "v=DKIM1; p=";
 
 /// Returns the DNS name of a key's record. A wildcard's keys are published at its parent domain.
 pub fn record_name(selector: &str, domain: &str) -> String {
-    format!("{selector}.{LABEL}.{}", crate::apex(domain))
+    format!("{selector}.{DOMAINKEY_LABEL}.{}", crate::apex(domain))
 }
 
 /// Parses a record's tags (RFC 6376 section 3.2), removing whitespace from values. Returns `None`
@@ -160,12 +160,12 @@ fn tags(record: &str) -> Option<BTreeMap<String, String>> {
 }
 
 /// Formats TXT data for a zone file, as quoted strings of at most 255 bytes.
-pub fn split(text: &str) -> String {
+pub fn format_zone_txt(text: &str) -> String {
     let mut parts = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
         // Key records are ASCII. Other text is split at a character boundary.
-        let mut end = rest.len().min(STRING_BYTES_MAX);
+        let mut end = rest.len().min(TXT_STRING_BYTES_MAX);
         while !rest.is_char_boundary(end) {
             end -= 1;
         }
@@ -215,26 +215,27 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_of_rfc_8463_are_read() {
-        // Appendix A.1 and A.2: the seed in PKCS#8, and the records of both keys.
+    fn rfc_8463_example_key_matches_its_record() {
+        // From RFC 8463 appendices A.1 and A.2: the Ed25519 seed (wrapped in PKCS#8) and its DNS
+        // record.
         let private = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n-----END PRIVATE KEY-----\n";
         let private = keys::private_key(private.as_bytes()).expect("a key");
         let made = PublicKey::from_private(&private).expect("its public half");
         let record = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert_eq!(made.record(), record);
-        assert_eq!(made.compare(record), Comparison::Same);
+        assert_eq!(made.compare(record), RecordComparison::Same);
         assert_eq!(
             made.compare(
                 "v=DKIM1;\n p=11qYAYKxCrfVS/7TyWQHOg7h\n cvPapiMlrwIaaPcHURo= ; k=ed25519;"
             ),
-            Comparison::Same
+            RecordComparison::Same
         );
     }
 
     #[test]
     fn other_and_revoked_records_are_detected() {
         let rsa = key(DkimAlgorithm::RSA2048, b"abc");
-        assert_eq!(rsa.compare("p=YWJj"), Comparison::Same);
+        assert_eq!(rsa.compare("p=YWJj"), RecordComparison::Same);
         for other in [
             "v=DKIM1; k=ed25519; p=YWJj",
             "k=rsa; v=DKIM1; p=YWJj",
@@ -245,10 +246,13 @@ mod tests {
             "v=spf1 -all",
             "",
         ] {
-            assert_eq!(rsa.compare(other), Comparison::Other, "{other}");
+            assert_eq!(rsa.compare(other), RecordComparison::Other, "{other}");
         }
-        assert_eq!(rsa.compare(REVOKED_RECORD), Comparison::Revoked);
-        assert_eq!(rsa.compare("v=DKIM1; k=rsa; p= "), Comparison::Revoked);
+        assert_eq!(rsa.compare(REVOKED_RECORD), RecordComparison::Revoked);
+        assert_eq!(
+            rsa.compare("v=DKIM1; k=rsa; p= "),
+            RecordComparison::Revoked
+        );
     }
 
     #[test]
@@ -266,19 +270,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_is_found_in_its_own_record_and_in_no_others(a: Vec<u8>, b: Vec<u8>) {
+        fn key_matches_only_its_own_record(a: Vec<u8>, b: Vec<u8>) {
             prop_assume!(!a.is_empty() && !b.is_empty());
             for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
                 let (a, b) = (key(algorithm, &a), key(algorithm, &b));
-                prop_assert_eq!(a.compare(&a.record()), Comparison::Same);
+                prop_assert_eq!(a.compare(&a.record()), RecordComparison::Same);
                 prop_assert_eq!(PublicKey::from_record(&a.record()), Some(a.clone()));
-                prop_assert_eq!(a.compare(&b.record()) == Comparison::Same, a == b);
+                prop_assert_eq!(a.compare(&b.record()) == RecordComparison::Same, a == b);
             }
         }
 
         #[test]
-        fn a_split_text_has_short_strings_and_loses_nothing(text in "[ -~é]{0,700}") {
-            let parts = split(&text);
+        fn txt_splitting_is_lossless_and_within_length_limit(text in "[ -~é]{0,700}") {
+            let parts = format_zone_txt(&text);
             prop_assert!(parts.starts_with('"') && parts.ends_with('"'));
             let mut strings = vec![Vec::new()];
             let (mut inside, mut escaped) = (false, false);
@@ -291,7 +295,7 @@ mod tests {
                     _ => prop_assert_eq!(byte, b' '),
                 }
             }
-            prop_assert!(strings.iter().all(|string| string.len() <= STRING_BYTES_MAX));
+            prop_assert!(strings.iter().all(|string| string.len() <= TXT_STRING_BYTES_MAX));
             prop_assert_eq!(strings.concat(), text.into_bytes());
         }
     }

@@ -30,7 +30,7 @@ pub enum Audience {
     All,
     /// Edge nodes.
     Edge,
-    /// Delivery nodes: sealed bodies have no other audience.
+    /// Delivery nodes. Documents with encrypted secrets always have this audience.
     Delivery,
     /// Queue nodes.
     Queue,
@@ -81,7 +81,7 @@ impl fmt::Display for DocumentKind {
     }
 }
 
-/// `Kind/namespace/name`.
+/// The unique key of a config document, formatted as `Kind/namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DocumentKey {
     /// The document's kind.
@@ -153,7 +153,8 @@ impl FromStr for DocumentKey {
 pub struct Document {
     /// The document's unique key.
     pub key: DocumentKey,
-    /// `metadata.generation` of what it was compiled from; 0 for files.
+    /// `metadata.generation` of the resource that the document was compiled from, or 0 if it came
+    /// from a file.
     pub generation: u64,
     /// Which nodes receive the document.
     pub audience: Audience,
@@ -190,11 +191,11 @@ pub const UPGRADE_KEY: &str = "Upgrade/postroad/state-machine";
 pub const PAUSES_KEY: &str = "Pauses/postroad/manual";
 
 /// Key prefix of the queue's counters for smart hosts with a daily limit.
-pub const RESERVED_RECIPIENTS: &str = "ReservedRecipients/";
+pub const RESERVED_RECIPIENTS_PREFIX: &str = "ReservedRecipients/";
 
 /// Returns true for a document that is internal to queue nodes. Config watchers ignore these.
 pub fn is_queue_internal(key: &str) -> bool {
-    key == UPGRADE_KEY || key == PAUSES_KEY || key.starts_with(RESERVED_RECIPIENTS)
+    key == UPGRADE_KEY || key == PAUSES_KEY || key.starts_with(RESERVED_RECIPIENTS_PREFIX)
 }
 
 /// Returns the SHA-256 digest of the input.

@@ -23,16 +23,16 @@ pub struct EdgeSettings {
     /// Maximum recipients per message.
     pub recipients: usize,
     /// How long a node waits for its SMTP sessions at shutdown.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// The address that receives mail to `Postmaster`. If `None`, such mail is rejected.
     pub postmaster: Option<Arc<str>>,
     /// Delay before the greeting. Clients that talk early are rejected. Zero disables both.
     pub greeting_pause: Duration,
     /// Extensions omitted from the EHLO reply.
     pub disabled_extensions: Vec<SmtpExtension>,
-    /// Where clients' addresses come from; `None`: it is not stated.
+    /// Where client addresses come from, or `None` if that is not configured.
     pub client_address: Option<ClientAddress>,
-    /// Proxies that speak the PROXY protocol.
+    /// Networks of trusted proxies that send PROXY protocol headers.
     pub proxies: ProxyNetworks,
     /// Per-port settings, if any are declared.
     pub listeners: Vec<ListenerSettings>,
@@ -49,7 +49,7 @@ pub struct EdgeSettings {
 pub struct ListenerSettings {
     /// Name of the port.
     pub name: Arc<str>,
-    /// Port that the node listens on: on Kubernetes that of the pod.
+    /// The port that the node listens on. On Kubernetes this is the pod's container port.
     pub port: u16,
     /// The declared port: the Service's port, or the node's own if there is no Service.
     pub declared_port: u16,
@@ -57,7 +57,7 @@ pub struct ListenerSettings {
     pub submission: bool,
     /// The port's TLS mode.
     pub tls: TlsMode,
-    /// Whether clients log in.
+    /// Whether SMTP AUTH is off, optional or required.
     pub auth: AuthUse,
     /// Networks whose clients may log in without TLS.
     pub cleartext_login_networks: Vec<IpNet>,
@@ -125,7 +125,7 @@ impl EdgeSettings {
             connections_per_source: limits.connections_per_source as usize,
             message_size,
             recipients: limits.recipients as usize,
-            drain: Duration::from_secs(drain_seconds.into()),
+            drain_timeout: Duration::from_secs(drain_seconds.into()),
             postmaster: None,
             greeting_pause: Duration::ZERO,
             disabled_extensions: Vec::new(),

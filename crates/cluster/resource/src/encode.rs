@@ -64,67 +64,70 @@ pub struct ResourceId<'a> {
 /// Collects validation errors.
 #[derive(Default)]
 pub(crate) struct Validator {
-    pub faults: Vec<FieldError>,
+    pub errors: Vec<FieldError>,
 }
 
 impl Validator {
-    pub fn fault(&mut self, field: impl Into<String>, text: impl Into<String>) {
-        self.faults.push(FieldError {
+    pub fn add_error(&mut self, field: impl Into<String>, text: impl Into<String>) {
+        self.errors.push(FieldError {
             field: field.into(),
             text: keys::redact_keys(&text.into()).into_owned(),
         });
     }
 
     /// Returns the value, or records the error and returns `None`.
-    pub fn value<T>(&mut self, field: &str, result: Result<T, impl Display>) -> Option<T> {
+    pub fn ok_or_record<T>(&mut self, field: &str, result: Result<T, impl Display>) -> Option<T> {
         result
-            .map_err(|error| self.fault(field, error.to_string()))
+            .map_err(|error| self.add_error(field, error.to_string()))
             .ok()
     }
 
     /// Enumerates a list, recording an error if it has more than `max` entries.
-    pub fn numbered<'a, I>(
+    pub fn enumerate_bounded<'a, I>(
         &mut self,
         field: &str,
         max: usize,
         list: &'a [I],
     ) -> Enumerate<Iter<'a, I>> {
         if list.len() > max {
-            self.fault(field, format!("{} entries; at most {max}", list.len()));
+            self.add_error(field, format!("{} entries; at most {max}", list.len()));
         }
         list.iter().enumerate()
     }
 
     /// Parses each list entry and returns the valid ones. Errors are recorded with their index.
-    pub fn each<I, T, E: Display>(
+    pub fn parse_each<I, T, E: Display>(
         &mut self,
         field: &str,
         max: usize,
         list: &[I],
         parse: impl Fn(&I) -> Result<T, E>,
     ) -> Vec<T> {
-        self.numbered(field, max, list)
-            .filter_map(|(n, one)| self.value(&format!("{field}[{n}]"), parse(one)))
+        self.enumerate_bounded(field, max, list)
+            .filter_map(|(n, one)| self.ok_or_record(&format!("{field}[{n}]"), parse(one)))
             .collect()
     }
 
     /// Returns the document if there are no errors. An oversized document is an error here, because
     /// the queue would reject it together with all other changes.
-    pub fn document(mut self, document: Option<Document>) -> Result<Document, Vec<FieldError>> {
+    pub fn finish_document(
+        mut self,
+        document: Option<Document>,
+    ) -> Result<Document, Vec<FieldError>> {
         let size = document.as_ref().map_or(0, |one| one.body.len());
         if size > BODY_BYTES_MAX {
             let text = format!(
                 "all that is written here takes {size} octets, and nodes get at most {BODY_BYTES_MAX}; shorten its longest list"
             );
-            self.fault("spec", text);
+            self.add_error("spec", text);
         }
         self.finish(document)
     }
 
     pub fn finish<T>(self, value: Option<T>) -> Result<T, Vec<FieldError>> {
         match value {
-            Some(value) if self.faults.is_empty() => Ok(value),
-            _ => Err(self.faults),
+            Some(value) if self.errors.is_empty() => Ok(value),
+            _ => Err(self.errors),
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::kind::edge_pool::filters::{
     ANSWERS_MAX, BLOCK_LISTS_MAX, MILTER_SECONDS_MAX, MILTERS_MAX, ZONE_OCTETS_MAX,
 };
 use crate::kind::{BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec};
-use crate::validate::{DomainError, bounded, parse_domain, parse_host, parse_label};
+use crate::validate::{DomainError, check_bounds, parse_domain, parse_host, parse_label};
 
 /// Maximum Unix socket path length: Linux's `sun_path` without the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -19,7 +19,7 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Settings of one milter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MilterSettings {
-    /// For logs and metrics; unique in a pool.
+    /// The milter's name for logs and metrics. Unique within a pool.
     pub name: Arc<str>,
     /// The milter's address.
     pub address: MilterAddress,
@@ -109,7 +109,7 @@ impl MilterMail {
 /// Settings of one DNS block list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockListSettings {
-    /// Lower-case A-labels, without a final dot.
+    /// The list's DNS zone, as lower-case A-labels without a trailing dot.
     pub zone: Arc<str>,
     /// The action for mail from a listed client.
     pub action: BlockListAction,
@@ -133,17 +133,17 @@ impl BlockListSettings {
 
 /// Returns the valid entries of `spec.milters` and records errors for the rest.
 pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[MilterSettings]> {
-    let numbered = check.numbered("spec.milters", MILTERS_MAX, specs);
+    let numbered = check.enumerate_bounded("spec.milters", MILTERS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.milters[{n}].{name}");
         if specs[..n].iter().any(|other| other.name == spec.name) {
             let text = format!("two milters are called `{}`; rename one", spec.name);
-            check.fault(field("name"), text);
+            check.add_error(field("name"), text);
         }
-        let name = check.value(&field("name"), parse_label(&spec.name));
-        let address = check.value(&field("address"), MilterAddress::parse(&spec.address));
-        let seconds = bounded(spec.timeout_seconds, 1, MILTER_SECONDS_MAX);
-        let seconds = check.value(&field("timeoutSeconds"), seconds);
+        let name = check.ok_or_record(&field("name"), parse_label(&spec.name));
+        let address = check.ok_or_record(&field("address"), MilterAddress::parse(&spec.address));
+        let seconds = check_bounds(spec.timeout_seconds, 1, MILTER_SECONDS_MAX);
+        let seconds = check.ok_or_record(&field("timeoutSeconds"), seconds);
         Some(MilterSettings {
             name: name?.into(),
             address: address?,
@@ -161,11 +161,11 @@ pub(crate) fn block_lists(
     check: &mut Validator,
     specs: &[BlockListSpec],
 ) -> Arc<[BlockListSettings]> {
-    let numbered = check.numbered("spec.blockLists", BLOCK_LISTS_MAX, specs);
+    let numbered = check.enumerate_bounded("spec.blockLists", BLOCK_LISTS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.blockLists[{n}].{name}");
-        let zone = check.value(&field("zone"), parse_zone(&spec.zone));
-        let answers = check.each(&field("answers"), ANSWERS_MAX, &spec.answers, |text| {
+        let zone = check.ok_or_record(&field("zone"), parse_zone(&spec.zone));
+        let answers = check.parse_each(&field("answers"), ANSWERS_MAX, &spec.answers, |text| {
             parse_answer(text)
         });
         Some(BlockListSettings {

@@ -22,12 +22,12 @@ const LOOKALIKES: &[(char, char)] = &[
 ];
 
 /// Characters that cannot start an unquoted YAML scalar. `*` starts an alias, which has no dot.
-const RESERVED: [char; 4] = ['@', '`', '%', '*'];
+const RESERVED_START_CHARS: [char; 4] = ['@', '`', '%', '*'];
 
 /// Returns a hint to append to a parse error, or an empty string. `line_offset` is the number of
 /// lines before this document in its file.
 pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
-    if let Some(hint) = another_format(text) {
+    if let Some(hint) = other_format_hint(text) {
         return hint.into();
     }
     let numbered = || (line_offset + 1..).zip(text.lines());
@@ -63,15 +63,15 @@ pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
     if let Some((n, _)) = numbered().filter(|(_, line)| begins(line)).nth(1) {
         return format!("; line {n} begins another resource: write a line `---` before it");
     }
-    let mut typed = numbered().filter_map(|(n, line)| Some((n, mistyped(line)?)));
+    let mut typed = numbered().filter_map(|(n, line)| Some((n, syntax_mistake_hint(line)?)));
     match typed.next() {
         Some((n, hint)) => format!("; line {n} {hint}"),
-        None => lookalike(text, line_offset),
+        None => lookalike_hint(text, line_offset),
     }
 }
 
 /// Returns a hint if the text is RTF or HTML instead of YAML.
-fn another_format(text: &str) -> Option<&'static str> {
+fn other_format_hint(text: &str) -> Option<&'static str> {
     let begin: String = text.trim_start().chars().take(9).collect();
     match begin.to_ascii_lowercase().as_str() {
         begin if begin.starts_with("{\\rtf") => {
@@ -85,7 +85,7 @@ fn another_format(text: &str) -> Option<&'static str> {
 }
 
 /// Returns a hint for a common syntax mistake in a `key: value` line.
-fn mistyped(line: &str) -> Option<String> {
+fn syntax_mistake_hint(line: &str) -> Option<String> {
     let line = line.trim_start_matches([' ', '-']);
     let name = line.split(|c: char| !c.is_ascii_alphabetic()).next()?;
     let rest = &line[name.len()..];
@@ -101,7 +101,8 @@ fn mistyped(line: &str) -> Option<String> {
         return Some(format!("needs a blank behind `{name}:`"));
     }
     let word = value.trim_start().split(" #").next()?.trim_end();
-    let is_reserved = word.starts_with(RESERVED) && (!word.starts_with('*') || !is_alias(word));
+    let is_reserved =
+        word.starts_with(RESERVED_START_CHARS) && (!word.starts_with('*') || !is_alias(word));
     is_reserved.then(|| {
         if word.contains('.') {
             format!("needs quotes: write \"{word}\"")
@@ -118,8 +119,8 @@ fn is_alias(word: &str) -> bool {
 }
 
 /// Returns a hint for the first lookalike of a YAML syntax character outside comments.
-pub(crate) fn lookalike(text: &str, line_offset: u64) -> String {
-    if let Some(hint) = another_format(text) {
+pub(crate) fn lookalike_hint(text: &str, line_offset: u64) -> String {
+    if let Some(hint) = other_format_hint(text) {
         return hint.into();
     }
     for (n, line) in (line_offset + 1..).zip(text.lines()) {

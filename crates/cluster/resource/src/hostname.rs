@@ -28,7 +28,7 @@ pub struct HostnameCandidates<'a> {
 /// A node's effective hostname.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hostname<'a> {
-    /// Lower-case A-labels.
+    /// The hostname, as lower-case A-labels.
     pub name: &'a str,
     /// The name is fully qualified, so it can be used in EHLO and as a sender domain.
     pub qualified: bool,
@@ -36,7 +36,7 @@ pub struct Hostname<'a> {
 
 impl<'a> HostnameCandidates<'a> {
     /// Returns the first qualified name, or else the first name.
-    pub fn decide(self) -> Hostname<'a> {
+    pub fn select(self) -> Hostname<'a> {
         let HostnameCandidates {
             pool,
             process,
@@ -86,45 +86,45 @@ fn has_suffix(name: &str, endings: &[&str]) -> bool {
 
 /// The hostnames that a process knows before any config arrives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProcessName {
+pub struct ProcessHostnames {
     /// `--hostname` or `POSTROAD_HOSTNAME`.
     pub given: Option<Arc<str>>,
     /// The machine's system hostname.
     pub machine: Option<Arc<str>>,
 }
 
-impl ProcessName {
+impl ProcessHostnames {
     /// Creates a value with an explicitly given name.
-    pub fn explicit(name: &str) -> ProcessName {
-        ProcessName {
+    pub fn explicit(name: &str) -> ProcessHostnames {
+        ProcessHostnames {
             given: Some(name.into()),
             machine: None,
         }
     }
 
     /// Returns the effective hostname of an edge node.
-    pub fn at_edge<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.with(catalog, catalog.and_then(Catalog::edge_hostname))
+    pub fn for_edge<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
+        self.resolve(catalog, catalog.and_then(Catalog::edge_hostname))
     }
 
     /// Returns the effective hostname of a delivery node.
-    pub fn at_delivery<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.with(catalog, catalog.and_then(Catalog::delivery_hostname))
+    pub fn for_delivery<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
+        self.resolve(catalog, catalog.and_then(Catalog::delivery_hostname))
     }
 
     /// Returns the effective hostname of a queue node. Queue pools have no hostname setting.
-    pub fn at_queue<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.with(catalog, None)
+    pub fn for_queue<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
+        self.resolve(catalog, None)
     }
 
-    fn with<'a>(&'a self, catalog: Option<&'a Catalog>, pool: Option<&'a str>) -> Hostname<'a> {
+    fn resolve<'a>(&'a self, catalog: Option<&'a Catalog>, pool: Option<&'a str>) -> Hostname<'a> {
         let names = HostnameCandidates {
             pool,
             process: self.given.as_deref(),
             cluster: catalog.and_then(Catalog::hostname),
             machine: self.machine.as_deref(),
         };
-        names.decide()
+        names.select()
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
             cluster,
             machine,
         };
-        let found = names.decide();
+        let found = names.select();
         (found.name.to_owned(), found.qualified)
     }
 

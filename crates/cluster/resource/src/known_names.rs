@@ -7,15 +7,16 @@ use crate::catalog::Catalog;
 use crate::route::SmartHost;
 use crate::target::Target;
 
-/// See [`Catalog::known_names`].
+/// The tenants, mail classes and next hops that a configuration declares. Returned by
+/// [`Catalog::known_names`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownNames {
     /// Tenants that have a RelayDomain.
     pub tenants: BTreeSet<String>,
-    /// Classes of their domains, networks and accounts.
+    /// Mail classes used by the declared domains, networks and accounts.
     pub classes: BTreeSet<String>,
     /// Smart hosts and targets that can be the first choice for some mail.
-    pub first_hosts: BTreeSet<String>,
+    pub primary_hosts: BTreeSet<String>,
     /// Smart hosts and targets that are fallbacks for an earlier entry in their list.
     pub standby_hosts: BTreeSet<String>,
 }
@@ -25,7 +26,7 @@ impl KnownNames {
         let name = target.host.to_string().to_ascii_lowercase();
         let name = name.trim_end_matches('.').to_owned();
         if is_first {
-            self.first_hosts.insert(name);
+            self.primary_hosts.insert(name);
         } else {
             self.standby_hosts.insert(name);
         }
@@ -43,7 +44,7 @@ impl Catalog {
         let networks = self.allowed_senders.iter().map(|one| &one.principal.class);
         let accounts = self.accounts().map(|one| &one.class);
         let classes = inbound.chain(networks).chain(accounts);
-        let tenants = self.declared.all().map(|one| one.tenant.to_string());
+        let tenants = self.declarations.all().map(|one| one.tenant.to_string());
         let mut names = KnownNames {
             tenants: tenants.collect(),
             classes: classes.map(ToString::to_string).collect(),
@@ -67,12 +68,13 @@ impl Catalog {
         names
     }
 
-    /// Whether outbound mail, of one tenant or of any, can go by MX and not to a smart host.
+    /// Returns true if some outbound mail of `tenant` (or of any tenant, for `None`) is routed by
+    /// MX records instead of through a smart host.
     pub fn outbound_uses_mx(&self, tenant: Option<&str>) -> bool {
         if self.smart_hosts.iter().any(takes_any_domain) {
             return false;
         }
-        let senders = self.declared.all().filter(|one| one.outbound);
+        let senders = self.declarations.all().filter(|one| one.outbound);
         let mut senders = senders
             .filter(|one| tenant.is_none_or(|tenant| *one.tenant == *tenant))
             .peekable();

@@ -9,8 +9,8 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, IntoDeser
 use crate::node::{Node, ScalarValue, Value, is_same_word};
 
 /// Case-insensitive words for true and false, all valid in YAML 1.1.
-const YES: [&str; 4] = ["true", "yes", "on", "y"];
-const NO: [&str; 4] = ["false", "no", "off", "n"];
+const TRUE_WORDS: [&str; 4] = ["true", "yes", "on", "y"];
+const FALSE_WORDS: [&str; 4] = ["false", "no", "off", "n"];
 /// Enum variants that a boolean maps to, since template tools write `false` for `Off`.
 const ON_WORDS: [&str; 2] = ["On", "Enabled"];
 const OFF_WORDS: [&str; 2] = ["Off", "Disabled"];
@@ -18,10 +18,11 @@ const OFF_WORDS: [&str; 2] = ["Off", "Disabled"];
 /// Typographic quotation marks.
 const QUOTES: &[char] = &['“', '”', '„', '‟', '‘', '’', '‚', '‛', '«', '»'];
 
-/// A field that users may put a password in by mistake, so errors must not quote its value.
-const VERIFIERS: &str = "verifiers";
+/// Name of the `verifiers` field. Users may put a password there by mistake, so errors must not
+/// quote its value.
+const VERIFIERS_FIELD: &str = "verifiers";
 /// Common field names for a password, in lowercase letters only.
-const PASSWORDS: [&str; 6] = [
+const PASSWORD_FIELD_NAMES: [&str; 6] = [
     "password",
     "passwd",
     "pass",
@@ -93,26 +94,26 @@ pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'stat
     let exact = fields.iter().find(|field| **field == key);
     let found = exact.or_else(|| fields.iter().find(|field| is_same_word(field, key)));
     found.copied().ok_or_else(|| {
-        let is_password = PASSWORDS.iter().any(|word| is_same_word(word, key));
+        let is_password = PASSWORD_FIELD_NAMES.iter().any(|word| is_same_word(word, key));
         let text = if is_password && fields.contains(&"secretName") {
 "a secret does not stand here, where everybody can read it who reads this file; write secretName: NAME, and the \
                      secret into the Secret NAME, or without Kubernetes into a file in secrets/NAME"
                 .into()
 } else {
-format!("unknown field `{key}`; {}", fields_here(fields))
+format!("unknown field `{key}`; {}", valid_fields_hint(fields))
 };
         Wrong::new(text).with_parent(key)
     })
 }
 
-fn fields_here(fields: &[&'static str]) -> String {
+fn valid_fields_hint(fields: &[&'static str]) -> String {
     let mut fields = fields.to_vec();
     fields.sort_unstable();
     format!("fields here are {}", fields.join(", "))
 }
 
 /// Formats words as `a, b or c`.
-fn one_of(words: &[&str]) -> String {
+fn join_with_or(words: &[&str]) -> String {
     match words {
         [] => String::new(),
         [one] => (*one).to_owned(),
@@ -128,7 +129,7 @@ impl<'n> Reader<'n> {
     /// as part of the value.
     fn scalar(self, expected: &str) -> Result<&'n str, Wrong> {
         match &self.0.value {
-            Value::Plain { raw: spelt, .. } => Ok(spelt),
+            Value::Plain { raw: raw_text, .. } => Ok(raw_text),
             Value::Text(text) => {
                 let text = text.trim();
                 let bare = text
@@ -150,7 +151,7 @@ impl<'n> Reader<'n> {
     fn number<T: TryFrom<i128> + Display>(self, min: T, max: T) -> Result<T, Wrong> {
         let expected = format!("a whole number from {min} to {max}");
         let word = self.scalar(&expected)?;
-        let meant = match &self.0.value {
+        let value_found = match &self.0.value {
             Value::Plain {
                 parsed: ScalarValue::Unsigned(value),
                 ..
@@ -162,7 +163,7 @@ impl<'n> Reader<'n> {
             } if value.fract() == 0.0 => Some(*value as i128),
             _ => word.parse::<i128>().ok(),
         };
-        let number = meant.and_then(|number| T::try_from(number).ok());
+        let number = value_found.and_then(|number| T::try_from(number).ok());
         number.ok_or_else(|| self.type_error(&expected))
     }
 }
@@ -182,7 +183,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
             Value::Null => visitor.visit_unit(),
-            Value::Plain { parsed: means, .. } => match *means {
+            Value::Plain { parsed: scalar, .. } => match *scalar {
                 ScalarValue::Bool(value) => visitor.visit_bool(value),
                 ScalarValue::Unsigned(value) => visitor.visit_u64(value),
                 ScalarValue::Signed(value) => visitor.visit_i64(value),
@@ -201,7 +202,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         let word = self.scalar("true or false")?;
         let is_in = |words: &[&str]| words.iter().any(|one| one.eq_ignore_ascii_case(word));
-        match (is_in(&YES), is_in(&NO)) {
+        match (is_in(&TRUE_WORDS), is_in(&FALSE_WORDS)) {
             (true, _) => visitor.visit_bool(true),
             (_, true) => visitor.visit_bool(false),
             _ => Err(self.type_error("true or false")),
@@ -266,7 +267,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
                 known: Some(fields),
                 value: None,
             }),
-            _ => Err(self.type_error(&format!("fields, or {{}}; {}", fields_here(fields)))),
+            _ => Err(self.type_error(&format!("fields, or {{}}; {}", valid_fields_hint(fields)))),
         }
     }
 
@@ -276,19 +277,19 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         words: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Wrong> {
-        let expected = one_of(words);
+        let expected = join_with_or(words);
         let word = self.scalar(&expected)?;
-        let says = |these: &[&str]| these.iter().any(|one| one.eq_ignore_ascii_case(word));
+        let matches_any = |these: &[&str]| these.iter().any(|one| one.eq_ignore_ascii_case(word));
         let named = words.iter().find(|one| is_same_word(one, word));
-        let meant = named.or_else(|| {
-            let same = match (says(&YES), says(&NO)) {
+        let value_found = named.or_else(|| {
+            let same = match (matches_any(&TRUE_WORDS), matches_any(&FALSE_WORDS)) {
                 (true, _) => ON_WORDS,
                 (_, true) => OFF_WORDS,
                 _ => return None,
             };
             words.iter().find(|one| same.contains(one))
         });
-        let found: &'static str = meant.ok_or_else(|| self.type_error(&expected))?;
+        let found: &'static str = value_found.ok_or_else(|| self.type_error(&expected))?;
         let found: StrDeserializer<'static, Wrong> = found.into_deserializer();
         visitor.visit_enum(found)
     }
@@ -313,7 +314,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         let value = seed.deserialize(Reader(item));
         value
             .map(Some)
-            .map_err(|wrong| wrong.with_parent(&format!("[{n}]")))
+            .map_err(|error| error.with_parent(&format!("[{n}]")))
     }
 }
 
@@ -354,9 +355,9 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
             .take()
             .ok_or_else(|| Wrong::new("a value without a name"))?;
         let value = seed.deserialize(Reader(node));
-        value.map_err(|wrong| match name {
-            VERIFIERS => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").with_parent(name),
-            _ => wrong.with_parent(name),
+        value.map_err(|error| match name {
+            VERIFIERS_FIELD => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").with_parent(name),
+            _ => error.with_parent(name),
         })
     }
 }

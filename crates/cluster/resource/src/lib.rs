@@ -31,6 +31,8 @@ mod decode;
 mod delivery_settings;
 pub mod dkim;
 pub mod document;
+mod document_store;
+mod dsn_domains;
 mod edge_settings;
 pub mod encode;
 mod error;
@@ -46,11 +48,10 @@ mod ownership;
 pub mod pacing;
 mod parse;
 mod provider;
-mod reach;
+mod recipient_restrictions;
 mod recipients;
 mod reply_rule;
 mod reply_text;
-mod report_domains;
 mod requirement;
 mod retired;
 mod return_path;
@@ -61,7 +62,6 @@ pub mod seal;
 mod shared_limits;
 mod sink;
 mod smart_host;
-mod table;
 mod target;
 mod tenancy;
 mod text;
@@ -76,26 +76,28 @@ pub use addresses::{AddressPattern, AddressPatternError};
 pub use ca_bundle::{CA_FILE, CaBundle, CaBundleError, read_ca_bundle};
 pub use catalog::{Catalog, DkimSettings, Inbound, Principal, RetrySchedule};
 pub use compile::{
-    AccountFile, CaFile, Compiled, CredentialFile, KeyFile, SinkFile, compile_dir, load_dir,
+    AccountFile, CaFile, CompiledResources, CredentialFile, KeyFile, SinkFile, compile_dir,
+    load_dir,
 };
 pub use decode::MalformedBody;
 pub use delivery_settings::DeliverySettings;
 pub use document::{Audience, Document, DocumentKey, DocumentKeyError, DocumentKind, Requirement};
+pub use document_store::{Documents, Key};
+pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
 pub use edge_settings::{EdgeSettings, ListenerSettings, ProxyNetworks};
 pub use error::{InvalidResources, Problem};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
-pub use hostname::{Hostname, HostnameCandidates, HostnameError, ProcessName, parse_hostname};
+pub use hostname::{Hostname, HostnameCandidates, HostnameError, ProcessHostnames, parse_hostname};
 pub use kind::*;
 pub use known_names::KnownNames;
 pub use names::{KINDS, KindNames, kind_named};
 pub use ownership::{
-    CHALLENGE_LABEL, Cluster, DomainClaim, NAMESPACE_NAME_LABEL, Refusal, admits, challenge,
-    resolve_domain_claims,
+    CHALLENGE_LABEL, ClaimRejection, Cluster, DomainClaim, NAMESPACE_NAME_LABEL,
+    challenge_txt_value, is_namespace_allowed, resolve_domain_claims,
 };
 pub use parse::{Metadata, declares_account, declares_nothing};
-pub use reach::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
+pub use recipient_restrictions::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
 pub use recipients::Recipients;
-pub use report_domains::{DsnSenderDomain, DsnSenderDomains};
 pub use requirement::pool_for_older_nodes;
 pub use retired::{RETIREMENT_GRACE_MS, RetireError, RetiredDomain, domain_of_key, retire};
 pub use route::{OAuthClient, Route, SmartHost, SmartHostLimits, SmartHostLogin};
@@ -104,7 +106,6 @@ pub use schema::{crds, strip_nulls};
 pub use sink::{
     OpenSinkSecretsError, Sink, SinkSecretError, SinkSecrets, UnknownEventKind, WebhookKeyError,
 };
-pub use table::{Documents, Key};
 pub use target::{Host, Target, TlsPolicy};
 pub use tenancy::AcceptanceInfo;
 pub use text::{decode_text, file_bytes_max};

@@ -5,9 +5,9 @@ use crate::node::is_same_word;
 /// Names of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KindNames {
-    /// As in `kind:`.
+    /// The kind's name, as written in a resource's `kind:` field.
     pub kind: &'static str,
-    /// As in the API's paths.
+    /// The plural name used in Kubernetes API paths.
     pub plural: &'static str,
     /// The short name for kubectl.
     pub short: &'static str,

@@ -10,11 +10,12 @@ use serde_saphyr::Spanned;
 
 /// Advice that the YAML library appends to duplicate key errors. It is removed for users.
 const DUPLICATE_KEY_ADVICE: &str = ", set DuplicateKeyPolicy in Options if acceptable";
-/// Allowance for parser events that correspond to no input bytes.
+/// Number of YAML parser events allowed beyond the budget derived from the input size, for events
+/// that correspond to no input bytes.
 const EXTRA_EVENTS: usize = 16;
 
 /// Maximum characters of a value quoted in an error.
-const SHOWN_CHARACTERS: usize = 80;
+const QUOTED_CHARS_MAX: usize = 80;
 
 /// A YAML value and its line number.
 #[derive(Clone, Debug)]
@@ -80,7 +81,8 @@ impl Node {
         Node { line, value }
     }
 
-    /// A field of a map.
+    /// Returns the value of the map field `name`, ignoring case and punctuation. Returns `None` if
+    /// it is absent or this node is not a map.
     pub fn field(&self, name: &str) -> Option<&Node> {
         match &self.value {
             Value::Map(fields) => fields
@@ -116,7 +118,7 @@ impl Node {
         match &self.value {
             Value::Null => "nothing".into(),
             Value::Plain { raw, .. } => format!("`{raw}`"),
-            Value::Text(text) => match text.char_indices().nth(SHOWN_CHARACTERS) {
+            Value::Text(text) => match text.char_indices().nth(QUOTED_CHARS_MAX) {
                 Some((end, _)) => format!("`{}…`", &text[..end]),
                 None => format!("`{text}`"),
             },
@@ -129,12 +131,12 @@ impl Node {
 /// Compares names ignoring case, character width and punctuation: `max_seconds` equals
 /// `maxSeconds`.
 pub(crate) fn is_same_word(a: &str, b: &str) -> bool {
-    a == b || letters(a).eq(letters(b))
+    a == b || normalized_chars(a).eq(normalized_chars(b))
 }
 
 /// Returns a word's letters and digits in lowercase, with full-width forms from East Asian
 /// keyboards mapped to ASCII.
-pub(crate) fn letters(text: &str) -> impl Iterator<Item = char> {
+pub(crate) fn normalized_chars(text: &str) -> impl Iterator<Item = char> {
     let narrow = |c: char| match c {
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(c as u32 - 0xfee0).unwrap_or(c),
         c => c,

@@ -44,13 +44,14 @@ pub struct DomainClaim<'a> {
     pub labels: &'a BTreeMap<String, String>,
     /// The RelayDomain's spec.
     pub spec: &'a RelayDomainSpec,
-    /// The TXT record from [`challenge`] was found. A DNS timeout keeps the previous value.
-    pub proven: bool,
+    /// The TXT record from [`challenge_txt_value`] was found. A DNS timeout keeps the previous
+    /// value.
+    pub ownership_verified: bool,
 }
 
 /// Why a claim is rejected. Provides the reason and message of the `Accepted` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ClaimRejection {
     /// The claim's namespace is not allowed.
     NamespaceNotAllowed {
         /// The claim's namespace.
@@ -77,7 +78,7 @@ pub enum Refusal {
     NetworkNotAllowed {
         /// The rejected network.
         network: String,
-        /// Its position in `spec.outbound.networks`.
+        /// Index of the rejected network in `spec.outbound.networks`.
         position: usize,
     },
     /// The domain name or a related field is invalid.
@@ -87,17 +88,17 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
-    /// The condition's reason.
+impl ClaimRejection {
+    /// Returns the `reason` for the RelayDomain's Accepted status condition.
     pub fn reason(&self) -> &'static str {
         match self {
-            Refusal::NamespaceNotAllowed { .. } | Refusal::EveryDomain { .. } => {
+            ClaimRejection::NamespaceNotAllowed { .. } | ClaimRejection::EveryDomain { .. } => {
                 "NamespaceNotAllowed"
             }
-            Refusal::OwnershipNotVerified { .. } => "OwnershipNotVerified",
-            Refusal::DomainConflict { .. } => "DomainConflict",
-            Refusal::NetworkNotAllowed { .. } => "NetworkNotAllowed",
-            Refusal::Invalid { .. } => "Invalid",
+            ClaimRejection::OwnershipNotVerified { .. } => "OwnershipNotVerified",
+            ClaimRejection::DomainConflict { .. } => "DomainConflict",
+            ClaimRejection::NetworkNotAllowed { .. } => "NetworkNotAllowed",
+            ClaimRejection::Invalid { .. } => "Invalid",
         }
     }
 
@@ -106,64 +107,66 @@ impl Refusal {
     pub fn reserves_domain(&self) -> bool {
         matches!(
             self,
-            Refusal::NetworkNotAllowed { .. } | Refusal::Invalid { .. }
+            ClaimRejection::NetworkNotAllowed { .. } | ClaimRejection::Invalid { .. }
         )
     }
 
     /// Returns the path of the offending field.
     pub fn field(&self) -> String {
         match self {
-            Refusal::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
-            Refusal::OwnershipNotVerified { .. }
-            | Refusal::DomainConflict { .. }
-            | Refusal::EveryDomain { .. }
-            | Refusal::Invalid { .. } => "spec.domain".into(),
-            Refusal::NetworkNotAllowed { position, .. } => {
+            ClaimRejection::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
+            ClaimRejection::OwnershipNotVerified { .. }
+            | ClaimRejection::DomainConflict { .. }
+            | ClaimRejection::EveryDomain { .. }
+            | ClaimRejection::Invalid { .. } => "spec.domain".into(),
+            ClaimRejection::NetworkNotAllowed { position, .. } => {
                 format!("spec.outbound.networks[{position}]")
             }
         }
     }
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ClaimRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refusal::NamespaceNotAllowed { namespace } => write!(
+            ClaimRejection::NamespaceNotAllowed { namespace } => write!(
                 f,
                 "namespace {namespace} may not declare domains of this RelayCluster; ask who runs the cluster to admit it in access.allowedNamespaces"
             ),
-            Refusal::OwnershipNotVerified { domain } => write!(
+            ClaimRejection::OwnershipNotVerified { domain } => write!(
                 f,
                 "the TXT record at {CHALLENGE_LABEL}.{} was not seen; publish the one in status.ownershipRecord",
                 apex(domain)
             ),
-            Refusal::EveryDomain { namespace } => write!(
+            ClaimRejection::EveryDomain { namespace } => write!(
                 f,
                 "`*` counts only in the RelayCluster's own namespace, not in {namespace}; name your domains"
             ),
-            Refusal::DomainConflict { domain, holder } if domain.starts_with("*.") => write!(
-                f,
-                "{domain} is {holder}'s, which declares it or {} and is older; declare single domains below it",
-                apex(domain)
-            ),
-            Refusal::DomainConflict { domain, holder } => write!(
+            ClaimRejection::DomainConflict { domain, holder } if domain.starts_with("*.") => {
+                write!(
+                    f,
+                    "{domain} is {holder}'s, which declares it or {} and is older; declare single domains below it",
+                    apex(domain)
+                )
+            }
+            ClaimRejection::DomainConflict { domain, holder } => write!(
                 f,
                 "{domain} is declared by {holder} already, which is older; a domain has one RelayDomain in a cluster"
             ),
-            Refusal::NetworkNotAllowed { network, .. } => write!(
+            ClaimRejection::NetworkNotAllowed { network, .. } => write!(
                 f,
                 "`{network}` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster"
             ),
-            Refusal::Invalid { text } => f.write_str(text),
+            ClaimRejection::Invalid { text } => f.write_str(text),
         }
     }
 }
 
 /// Returns the TXT value at `_postroad-challenge.<domain>` that proves a namespace's ownership. The
 /// same value covers the domain and its wildcard.
-pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
+pub fn challenge_txt_value(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
     let mut bytes = cluster_id.to_vec();
-    // Neither names nor domains have a NUL.
+    // NUL is an unambiguous separator, because neither namespaces nor domains can contain it.
     bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
     let hash = sha256(&bytes);
     // 128 bits suffice, since guessing the value gains nothing.
@@ -172,7 +175,11 @@ pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String
 }
 
 /// Returns true if the namespace may declare domains in this cluster.
-pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
+pub fn is_namespace_allowed(
+    cluster: Cluster<'_>,
+    namespace: &str,
+    labels: &BTreeMap<String, String>,
+) -> bool {
     let allowed = &cluster.access.allowed_namespaces;
     namespace == cluster.namespace
         || match allowed.from {
@@ -190,9 +197,9 @@ pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, S
 pub fn resolve_domain_claims(
     cluster: Cluster<'_>,
     claims: &[DomainClaim<'_>],
-) -> Vec<Result<(), Refusal>> {
+) -> Vec<Result<(), ClaimRejection>> {
     let proof_required = cluster.access.ownership() == DomainOwnership::DNS;
-    let eligible: Vec<Result<String, Refusal>> = claims
+    let eligible: Vec<Result<String, ClaimRejection>> = claims
         .iter()
         .map(|claim| check_eligibility(cluster, claim, proof_required))
         .collect();
@@ -223,41 +230,42 @@ pub fn resolve_domain_claims(
             }
         }
     }
-    let bound: Vec<IpNet> = cluster
+    let allowed_networks: Vec<IpNet> = cluster
         .access
         .networks
         .iter()
         .filter_map(|text| parse_network(text).ok())
         .collect();
-    let answer = |(n, domain): (usize, &Result<String, Refusal>)| {
+    let answer = |(n, domain): (usize, &Result<String, ClaimRejection>)| {
         let domain = domain.as_ref().map_err(Clone::clone)?;
         match overruled.get(&n).or_else(|| holders.get(domain.as_str())) {
-            Some(&holder) if holder != n => Err(Refusal::DomainConflict {
+            Some(&holder) if holder != n => Err(ClaimRejection::DomainConflict {
                 domain: domain.clone(),
                 holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
             }),
-            _ => disallowed_networks(claims[n].spec, &bound)
+            _ => disallowed_networks(claims[n].spec, &allowed_networks)
                 .into_iter()
                 .next()
                 .map_or(Ok(()), Err),
         }?;
-        // Only an older claim counts here, or any tenant could get this one refused. Delivery nodes
-        // check all.
+        // Reject a smart host sender only if another tenant's claim to its domain is older.
+        // Otherwise any tenant could get this RelayDomain rejected by adding a claim. Delivery
+        // nodes check against all claims.
         let is_foreign = |declared: &str| {
             let holder = *holders.get(declared)?;
             Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
         };
         if let Some((field, text)) = foreign_sender(claims[n].spec, is_foreign) {
             let text = format!("{field}: {text}");
-            return Err(Refusal::Invalid { text });
+            return Err(ClaimRejection::Invalid { text });
         }
         let holds = |declared: &str| {
             holders
                 .get(declared)
                 .is_some_and(|&holder| claims[holder].namespace == claims[n].namespace)
         };
-        return_path::check(claims[n].spec, holds).map_err(|text| Refusal::Invalid {
-            text: format!("{}: {text}", return_path::FIELD),
+        return_path::check(claims[n].spec, holds).map_err(|text| ClaimRejection::Invalid {
+            text: format!("{}: {text}", return_path::RETURN_PATH_FIELD),
         })
     };
     eligible.iter().enumerate().map(answer).collect()
@@ -288,38 +296,45 @@ fn check_eligibility(
     cluster: Cluster<'_>,
     claim: &DomainClaim<'_>,
     proof_required: bool,
-) -> Result<String, Refusal> {
-    if !admits(cluster, claim.namespace, claim.labels) {
+) -> Result<String, ClaimRejection> {
+    if !is_namespace_allowed(cluster, claim.namespace, claim.labels) {
         let namespace = claim.namespace.into();
-        return Err(Refusal::NamespaceNotAllowed { namespace });
+        return Err(ClaimRejection::NamespaceNotAllowed { namespace });
     }
-    let domain = parse_declared(&claim.spec.domain).map_err(|error| Refusal::Invalid {
+    let domain = parse_declared(&claim.spec.domain).map_err(|error| ClaimRejection::Invalid {
         text: error.to_string(),
     })?;
     let every = domain == EVERY_DOMAIN;
     if every && claim.namespace != cluster.namespace {
         let namespace = claim.namespace.into();
-        return Err(Refusal::EveryDomain { namespace });
+        return Err(ClaimRejection::EveryDomain { namespace });
     }
     // `*` has no owner, and only the cluster's administrator can declare it.
-    if proof_required && !claim.proven && !every {
-        Err(Refusal::OwnershipNotVerified { domain })
+    if proof_required && !claim.ownership_verified && !every {
+        Err(ClaimRejection::OwnershipNotVerified { domain })
     } else {
         Ok(domain)
     }
 }
 
-/// Returns a rejection for each network outside `bound`. Invalid networks are reported during
-/// compilation.
-pub(crate) fn disallowed_networks(spec: &RelayDomainSpec, bound: &[IpNet]) -> Vec<Refusal> {
+/// Returns a rejection for each network outside `allowed_networks`. Invalid networks are reported
+/// during compilation.
+pub(crate) fn disallowed_networks(
+    spec: &RelayDomainSpec,
+    allowed_networks: &[IpNet],
+) -> Vec<ClaimRejection> {
     let networks = spec.outbound.iter().flat_map(|outbound| &outbound.networks);
     let out = |text: &str| {
-        parse_network(text).is_ok_and(|network| !bound.iter().any(|outer| outer.contains(&network)))
+        parse_network(text).is_ok_and(|network| {
+            !allowed_networks
+                .iter()
+                .any(|outer| outer.contains(&network))
+        })
     };
     networks
         .enumerate()
         .filter(|(_, text)| out(text))
-        .map(|(position, text)| Refusal::NetworkNotAllowed {
+        .map(|(position, text)| ClaimRejection::NetworkNotAllowed {
             network: text.clone(),
             position,
         })

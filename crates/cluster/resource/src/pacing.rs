@@ -18,7 +18,7 @@ use crate::kind::relay_cluster::pacing::encode::pacing_body;
 use crate::lenient;
 use crate::node::Node;
 pub use crate::reply_rule::ReplyRule;
-use crate::reply_text::{ReplyText, forms_of};
+use crate::reply_text::{ReplyText, echo_forms};
 pub use crate::shared_limits::SharedLimits;
 
 static BUILT_IN: LazyLock<Pacing> =
@@ -33,7 +33,7 @@ pub struct MailboxProvider {
     pub mx: Vec<Arc<str>>,
     /// Limits for the provider across all delivery nodes.
     pub limits: SharedLimits,
-    /// Messages before a connection is closed; `None`: as the pool says.
+    /// Maximum messages per connection. `None` uses the DeliveryPool's setting.
     pub messages_per_connection: Option<u32>,
     /// The RelayCluster sets at least one of `limits`, even if to 0.
     pub limits_declared: bool,
@@ -41,13 +41,13 @@ pub struct MailboxProvider {
 
 impl MailboxProvider {
     /// Returns true if `host` (lowercase, no trailing dot) ends in one of the provider's suffixes.
-    /// Another provider may have a longer match: see [`Pacing::provider_of`].
+    /// Another provider may have a longer match: see [`Pacing::provider_for_host`].
     pub fn has_host(&self, host: &str) -> bool {
         suffixes_of(host).any(|suffix| self.mx.iter().any(|own| **own == *suffix))
     }
 }
 
-/// A tenant's share of delivery.
+/// A tenant's scheduling weight and delivery limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TenantPacing {
     /// The tenant's weight when several tenants are waiting. At least 1.
@@ -65,7 +65,8 @@ impl Default for TenantPacing {
     }
 }
 
-/// Names of one transaction that would match a rule if a reply repeated them. Usually none.
+/// Addresses and host names of one SMTP transaction that would trigger a reply rule if the server
+/// echoed them in its reply. Usually empty.
 #[derive(Clone, Debug, Default)]
 pub struct EchoedNames(Vec<String>);
 
@@ -88,7 +89,7 @@ impl Default for Pacing {
 impl Pacing {
     /// The provider of an MX host (lower case, no final dot): the one with the longest suffix that
     /// matches.
-    pub fn provider_of(&self, host: &str) -> Option<&Arc<MailboxProvider>> {
+    pub fn provider_for_host(&self, host: &str) -> Option<&Arc<MailboxProvider>> {
         suffixes_of(host).find_map(|suffix| self.by_suffix.get(suffix))
     }
 
@@ -115,19 +116,20 @@ impl Pacing {
     /// Returns the first rule that matches a 4xx or 5xx reply. `provider` is the next hop's
     /// provider, if known. Searches the first 4 KiB of `text`, excluding addresses, host names and
     /// URLs.
-    pub fn rule(
+    pub fn matching_rule(
         &self,
         provider: Option<&str>,
         code: u16,
         enhanced: Option<EnhancedCode>,
         text: &str,
     ) -> Option<&ReplyRule> {
-        self.rule_ignoring(&EchoedNames::default(), provider, code, enhanced, text)
+        self.matching_rule_ignoring(&EchoedNames::default(), provider, code, enhanced, text)
     }
 
-    /// Prepares a transaction's addresses and host names for [`Pacing::rule_ignoring`].
+    /// Selects those of a transaction's addresses and host names that contain a reply rule's
+    /// phrase, so that [`Pacing::matching_rule_ignoring`] can ignore them.
     pub fn echoed_names<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> EchoedNames {
-        let mut forms: Vec<String> = names.into_iter().flat_map(forms_of).collect();
+        let mut forms: Vec<String> = names.into_iter().flat_map(echo_forms).collect();
         // Longest first, so that a short name cannot break up one that contains it.
         forms.sort_unstable_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
         forms.dedup();
@@ -135,9 +137,10 @@ impl Pacing {
         EchoedNames(forms)
     }
 
-    /// Like [`Pacing::rule`], but also ignores `names` where nothing marks them as names, as in
-    /// `450 mailbox throttle is locked`.
-    pub fn rule_ignoring(
+    /// Returns the first rule that matches a reply, like [`Pacing::matching_rule`], but also
+    /// ignores the transaction's own `names` where they look like ordinary words, such as the local
+    /// part `throttle` in `450 mailbox throttle is locked`.
+    pub fn matching_rule_ignoring(
         &self,
         names: &EchoedNames,
         provider: Option<&str>,
@@ -157,13 +160,14 @@ impl Pacing {
         if names.0.is_empty() {
             return Some(found);
         }
-        // A rule about one message or sender shields the provider from broader rules after it. A
-        // sender named `spf` must not lift that by having the word removed from a real reply.
-        let is_shield = !matches!(
+        // A rule that affects only one message or sender prevents later, provider-wide rules from
+        // matching. If removing the echoed names (say, a sender called `spf`) stops such a rule
+        // from matching, do not fall through to a later rule.
+        let is_narrow_rule = !matches!(
             found.action,
             ReplyAction::SlowDown | ReplyAction::FewerConnections | ReplyAction::PauseProvider
         );
-        find(&names.0).filter(|rule| !is_shield || rule.name == found.name)
+        find(&names.0).filter(|rule| !is_narrow_rule || rule.name == found.name)
     }
 
     /// All rules, in the order in which they are tried.
@@ -179,8 +183,9 @@ impl Pacing {
         BUILT_IN.with_overrides(body, false)
     }
 
-    /// Applies the overrides in `body`. Its writer may have different built-in providers, so an
-    /// unknown provider just matches no host, and a suffix that is already taken changes owner.
+    /// Applies the overrides in `body`. It may have been written by a version with different
+    /// built-in providers, so an unknown provider just matches no host, and an MX suffix that is
+    /// already taken moves to the new provider.
     fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, DecodeError> {
         let mut providers = BTreeMap::clone(&self.providers);
         for one in &body.providers {
@@ -252,7 +257,8 @@ fn suffixes_of(host: &str) -> impl Iterator<Item = &str> {
     std::iter::once(host).chain(above)
 }
 
-/// The built-in data is read and checked like a RelayCluster's `spec.pacing`.
+/// Parses the built-in providers and reply rules, validating them like a RelayCluster's
+/// `spec.pacing`. Panics if they are invalid.
 fn read_built_in(text: &str) -> Pacing {
     const INVALID: &str = "the built-in providers.yaml is not valid";
     let node = Node::parse(text, 0)
@@ -268,9 +274,9 @@ fn read_built_in(text: &str) -> Pacing {
     let mut check = Validator::default();
     let body = pacing_body(&mut check, &spec, &empty);
     assert!(
-        check.faults.is_empty(),
+        check.errors.is_empty(),
         "{INVALID}: {}",
-        FieldErrors(check.faults)
+        FieldErrors(check.errors)
     );
     empty
         .with_overrides(&body, true)

@@ -15,7 +15,7 @@ use crate::kind::{
 };
 use crate::lenient::{Wrong, read, resolve_field};
 use crate::names::kind_named;
-use crate::node::{Node, Value, is_same_word, letters};
+use crate::node::{Node, Value, is_same_word, normalized_chars};
 use crate::validate::parse_label;
 
 /// Maximum file size in bytes: far above hand-written files, and far below what would strain a
@@ -25,7 +25,7 @@ pub(crate) const FILE_BYTES_MAX: usize = 16 << 20;
 /// A parsed resource and its source location.
 #[derive(Debug)]
 pub(crate) struct Document {
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     pub tenant: String,
     pub name: String,
     pub resource: Resource,
@@ -33,7 +33,7 @@ pub(crate) struct Document {
 
 impl Document {
     /// Returns the resource's namespace and name.
-    pub fn named(&self) -> ResourceId<'_> {
+    pub fn resource_id(&self) -> ResourceId<'_> {
         ResourceId {
             namespace: &self.tenant,
             name: &self.name,
@@ -49,7 +49,7 @@ pub(crate) struct SourceLocation {
     pub document: usize,
     /// First line of the resource, or 0 if unknown.
     pub line: u64,
-    /// `Kind namespace/name`
+    /// The resource as `Kind namespace/name`, once that has been parsed.
     pub resource: Option<String>,
     /// The resource's YAML tree.
     pub node: Option<Arc<Node>>,
@@ -72,7 +72,7 @@ impl SourceLocation {
     }
 
     /// Formats the file and line.
-    pub fn at(&self) -> String {
+    pub fn file_and_line(&self) -> String {
         format!("{}, line {}", self.file, self.line)
     }
 
@@ -119,8 +119,8 @@ impl Resource {
     }
 }
 
-/// Name and namespace. The other fields are Kubernetes' own and pass unread, so that the output of
-/// `kubectl get -o yaml` can be used as it is.
+/// A resource's name and namespace. Other Kubernetes metadata fields are ignored, so that the
+/// output of `kubectl get -o yaml` can be used unchanged.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Metadata {
     /// A DNS label, unique for kind and namespace.
@@ -131,7 +131,7 @@ pub struct Metadata {
 }
 
 /// Top-level fields of every kind. `status` is allowed because `kubectl get -o yaml` includes it.
-const ENVELOPE: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
+const TOP_LEVEL_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
 /// Parses all resources in a file. Errors go to `problems` and do not stop the other documents.
 pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) -> Vec<Document> {
@@ -149,7 +149,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
         return Vec::new();
     }
     let mut found = Vec::new();
-    for (n, part) in split(text).into_iter().enumerate() {
+    for (n, part) in split_documents(text).into_iter().enumerate() {
         let root = match Node::parse(part.text, part.line_offset) {
             Ok(root) => root,
             Err((line, error)) => {
@@ -162,7 +162,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
             }
         };
         // Computed once, since it scans the whole document, which may list many invalid resources.
-        let lookalike = LazyCell::new(|| hint::lookalike(part.text, part.line_offset));
+        let lookalike = LazyCell::new(|| hint::lookalike_hint(part.text, part.line_offset));
         for node in flatten_list(root) {
             if matches!(node.value, Value::Null) {
                 continue;
@@ -171,7 +171,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
             let mut place = place(n + 1, node.line, Some(node.clone()));
             match parse_document(&mut place, &node) {
                 Ok((tenant, name, resource)) => found.push(Document {
-                    place,
+                    location: place,
                     tenant,
                     name,
                     resource,
@@ -189,11 +189,11 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
 /// Returns true if a file contains only whitespace, comments, document markers and empty lists.
 pub fn declares_nothing(text: &str) -> bool {
     let is_null = |node: &Node| matches!(node.value, Value::Null);
-    let is_empty = |part: &Part<'_>| {
+    let is_empty = |part: &YamlDocument<'_>| {
         Node::parse(part.text, part.line_offset)
             .is_ok_and(|root| flatten_list(root).iter().all(is_null))
     };
-    text.len() <= FILE_BYTES_MAX && split(text).iter().all(is_empty)
+    text.len() <= FILE_BYTES_MAX && split_documents(text).iter().all(is_empty)
 }
 
 /// Whether a text declares the SubmissionAccount of this namespace and name.
@@ -208,7 +208,7 @@ pub fn declares_account(text: &str, namespace: &str, name: &str) -> bool {
 /// Returns the items of a `kind: List`, as kubectl writes it, or else the document itself.
 fn flatten_list(mut root: Node) -> Vec<Node> {
     let kind = match root.field("kind").map(|kind| &kind.value) {
-        Some(Value::Text(kind)) => letters(kind).collect::<String>(),
+        Some(Value::Text(kind)) => normalized_chars(kind).collect::<String>(),
         _ => return vec![root],
     };
     let items = match &mut root.value {
@@ -224,7 +224,7 @@ fn flatten_list(mut root: Node) -> Vec<Node> {
 }
 
 /// One YAML document in a file.
-struct Part<'t> {
+struct YamlDocument<'t> {
     text: &'t str,
     /// Number of lines before the document.
     line_offset: u64,
@@ -232,7 +232,7 @@ struct Part<'t> {
 
 /// Splits a file at the document markers `---` and `...` (YAML 1.2 section 9.1.2), dropping empty
 /// documents.
-fn split(text: &str) -> Vec<Part<'_>> {
+fn split_documents(text: &str) -> Vec<YamlDocument<'_>> {
     let mut parts = Vec::new();
     let (mut at, mut begin, mut line_offset) = (0, 0, 0);
     for (n, line) in (0..).zip(text.split_inclusive('\n')) {
@@ -241,37 +241,37 @@ fn split(text: &str) -> Vec<Part<'_>> {
         let after = marker.filter(is_end);
         if let Some(after) = after {
             let text = &text[begin..at];
-            parts.push(Part { text, line_offset });
+            parts.push(YamlDocument { text, line_offset });
             (begin, line_offset) = (at + line.len() - after.len(), n);
         }
         at += line.len();
     }
     let text = &text[begin..];
-    parts.push(Part { text, line_offset });
+    parts.push(YamlDocument { text, line_offset });
     parts.retain(|part| !is_blank(part.text));
     parts
 }
 
 /// Returns true if the text has only whitespace, comments and directives such as `%YAML 1.2`.
 fn is_blank(part: &str) -> bool {
-    let says_nothing = |line: &str| {
+    let is_blank_line = |line: &str| {
         let text = line.trim();
         text.is_empty() || text.starts_with('#') || line.starts_with('%')
     };
-    part.lines().all(says_nothing)
+    part.lines().all(is_blank_line)
 }
 
-type Fault = (String, String);
+type FieldProblem = (String, String);
 
 fn parse_document(
     place: &mut SourceLocation,
     node: &Node,
-) -> Result<(String, String, Resource), Fault> {
+) -> Result<(String, String, Resource), FieldProblem> {
     let Value::Map(fields) = &node.value else {
         let text = format!(
             "{} stands here; a resource has the fields {}",
             node.describe(),
-            ENVELOPE[..4].join(", ")
+            TOP_LEVEL_FIELDS[..4].join(", ")
         );
         return Err((String::new(), text));
     };
@@ -282,7 +282,7 @@ fn parse_document(
     }
     let mut seen = Vec::new();
     for (name, _) in fields {
-        let known = resolve_field(name, &ENVELOPE).and_then(|known| {
+        let known = resolve_field(name, &TOP_LEVEL_FIELDS).and_then(|known| {
             if seen.contains(&known) {
                 Err(Wrong::duplicate(known))
             } else {
@@ -295,7 +295,7 @@ fn parse_document(
     let kind = kind_named(&written).unwrap_or(&written);
     let none = Node::empty(node.line);
     let metadata = node.field("metadata").unwrap_or(&none);
-    let under = |(field, text): Fault| (format!("metadata.{field}"), text);
+    let under = |(field, text): FieldProblem| (format!("metadata.{field}"), text);
     let name = required(metadata, "name", "a name like example-org").map_err(under)?;
     let name = parse_label(&name).map_err(|error| ("metadata.name".into(), error.to_string()))?;
     let tenant = match non_null_field(metadata, "namespace") {
@@ -334,22 +334,22 @@ fn non_null_field<'n>(node: &'n Node, field: &str) -> Option<&'n Node> {
         .filter(|found| !matches!(found.value, Value::Null))
 }
 
-fn required(node: &Node, field: &str, example: &str) -> Result<String, Fault> {
+fn required(node: &Node, field: &str, example: &str) -> Result<String, FieldProblem> {
     match non_null_field(node, field) {
-        Some(found) => read(found).map_err(|wrong| (field.to_owned(), wrong.text)),
+        Some(found) => read(found).map_err(|error| (field.to_owned(), error.text)),
         None => Err((field.into(), format!("missing; write {example}"))),
     }
 }
 
 /// Deserializes the spec. Unknown fields are errors, being misspelled or unsupported. An empty
 /// `spec:` gives the defaults.
-fn spec<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
+fn spec<T: DeserializeOwned>(node: &Node) -> Result<T, FieldProblem> {
     let none = Node::empty(node.line);
-    read(non_null_field(node, "spec").unwrap_or(&none)).map_err(|wrong| {
-        let field = match wrong.field.as_str() {
+    read(non_null_field(node, "spec").unwrap_or(&none)).map_err(|error| {
+        let field = match error.field.as_str() {
             "" => "spec".to_owned(),
             field => format!("spec.{field}"),
         };
-        (field, wrong.text)
+        (field, error.text)
     })
 }

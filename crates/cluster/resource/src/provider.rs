@@ -22,7 +22,7 @@ pub(crate) struct ProviderPreset {
 }
 
 /// A provider with no known limits.
-const UNKNOWN: ProviderPreset = ProviderPreset {
+const EMPTY_PRESET: ProviderPreset = ProviderPreset {
     connections: None,
     messages_per_minute: None,
     recipients_per_day: None,
@@ -40,37 +40,39 @@ impl ProviderPreset {
                 connections: Some(3),
                 messages_per_minute: Some(30),
                 recipients_per_day: Some(10_000),
-                // An administrator can set 1 to 1,000 for each mailbox.
+                // An Exchange administrator can set this limit to between 1 and 1,000 for each
+                // mailbox.
                 recipients_per_message: Some(500),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             // `https://developers.google.com/workspace/gmail/imap/imap-smtp` limits messages. Each
             // has at least one recipient, so the same limit on recipients is safe.
             SmartHostProvider::Gmail => ProviderPreset {
                 recipients_per_day: Some(500),
                 recipients_per_message: Some(100),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             // `https://support.google.com/a/answer/166852`: the message limit of a paid account.
             SmartHostProvider::GoogleWorkspace => ProviderPreset {
                 recipients_per_day: Some(2_000),
                 recipients_per_message: Some(100),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             // `https://support.google.com/a/answer/2956491`: messages and distinct recipients per
             // user.
             SmartHostProvider::GoogleWorkspaceRelay => ProviderPreset {
                 recipients_per_day: Some(10_000),
                 recipients_per_message: Some(100),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
-            // https://docs.aws.amazon.com/ses/latest/dg/quotas.html. Rates are each account's own.
+            // Source: `https://docs.aws.amazon.com/ses/latest/dg/quotas.html`. Sending rates differ
+            // per account, so none is preset.
             SmartHostProvider::AmazonSES => ProviderPreset {
                 recipients_per_message: Some(50),
                 // Users report "554 Transaction failed: Duplicate header 'DKIM-Signature'".
                 single_signature: true,
-                // Its page on manual DKIM signing names the first four. It also writes its own
-                // Feedback-ID.
+                // The SES documentation on manual DKIM signing lists the first four fields. SES
+                // also writes its own Feedback-ID.
                 rewrites: &[
                     "Date",
                     "Message-ID",
@@ -78,27 +80,27 @@ impl ProviderPreset {
                     "Bounces-To",
                     "Feedback-ID",
                 ],
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             // `https://www.twilio.com/docs/sendgrid/for-developers/sending-email/integrating-with-the-smtp-api`.
             // The daily limit depends on the plan.
             SmartHostProvider::SendGrid => ProviderPreset {
                 connections: Some(10_000),
-                // The limit of its HTTP API; none is documented for SMTP.
+                // This is the limit of SendGrid's HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             SmartHostProvider::Mailgun => ProviderPreset {
-                // The limit of its HTTP API; none is documented for SMTP.
+                // This is the limit of Mailgun's HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
             // https://postmarkapp.com/developer/user-guide/send-email-with-smtp
             SmartHostProvider::Postmark => ProviderPreset {
                 recipients_per_message: Some(50),
-                // Unless the message has `X-PM-KeepID: true`.
+                // Postmark replaces the Message-ID unless the message has `X-PM-KeepID: true`.
                 rewrites: &["Message-ID"],
-                ..UNKNOWN
+                ..EMPTY_PRESET
             },
         }
     }

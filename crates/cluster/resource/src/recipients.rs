@@ -47,7 +47,7 @@ impl Recipients {
                 .iter()
                 .any(|entry| list.binary_search(&hash(entry)).is_ok())
         };
-        // Servers deliver `ann+shop` to `ann`.
+        // Also try the address without its `+` suffix, because servers deliver `ann+shop` to `ann`.
         let base = local.split_once('+').map(|(base, _)| base);
         local == "postmaster" || is_listed(&local) || base.is_some_and(is_listed)
     }

@@ -11,8 +11,9 @@ use crate::reply_text::{ReplyText, contains_name, normalize_text};
 
 /// Maximum characters in a rule's phrase: a long sentence.
 const PHRASE_CHARACTERS_MAX: usize = 200;
-/// Default pause of a provider or a sender: as long as the default wait after a first deferral.
-const PAUSE: Duration = Duration::from_secs(300);
+/// Default duration of the `PauseProvider` and `PauseSender` actions. Equals the default retry
+/// delay after a first deferral.
+const DEFAULT_PAUSE: Duration = Duration::from_secs(300);
 /// Default pause before slowing down, so that in-flight transactions can finish.
 const SLOW_DOWN_PAUSE: Duration = Duration::from_secs(2);
 
@@ -150,7 +151,7 @@ impl ReplyAction {
     pub(crate) fn default_pause(self) -> Option<Duration> {
         match self {
             ReplyAction::SlowDown => Some(SLOW_DOWN_PAUSE),
-            ReplyAction::PauseProvider | ReplyAction::PauseSender => Some(PAUSE),
+            ReplyAction::PauseProvider | ReplyAction::PauseSender => Some(DEFAULT_PAUSE),
             ReplyAction::FewerConnections
             | ReplyAction::RetryLater
             | ReplyAction::Return

@@ -1,13 +1,14 @@
-//! The part of a reply's text that reply rules search.
+//! Prepares the text of an SMTP reply for matching against reply rules.
 //!
-//! Replies repeat addresses, host names and URLs that a sender chose. If these were searched, one
-//! message could pause a provider for everybody. Each is replaced by `@`, which no phrase contains.
+//! Replies echo addresses, host names and URLs that a sender chose. If rules matched those, one
+//! message could pause a provider for everybody. Each is therefore replaced by `@`, which no rule's
+//! phrase contains.
 
-/// Bytes of a reply that are searched: eight full lines. The next hop chooses the length, and each
-/// rule reads the text.
-const SEARCHED_BYTES_MAX: usize = 4 << 10;
-/// Stands for an echoed name. It is a letter, so that an address or host name around it is still
-/// recognised, and in upper case, so that no phrase contains it.
+/// Maximum bytes of a reply that reply rules search: eight full lines. Bounded because the next hop
+/// controls the length and every rule scans the text.
+const SEARCH_BYTES_MAX: usize = 4 << 10;
+/// Replaces a sender-chosen name that a reply echoes. A letter, so that an address or host name
+/// around it is still recognized, and upper case, so that no rule's lower-case phrase can match it.
 const PLACEHOLDER: char = 'X';
 
 /// A reply's text in lower case, with single spaces.
@@ -17,11 +18,13 @@ pub(crate) struct ReplyText {
 }
 
 impl ReplyText {
-    /// `echoed` lists further names to remove, in the form that [`normalize_text`] returns.
+    /// Normalizes a reply's text and removes addresses and names from it. `echoed` lists additional
+    /// names to remove, in the form that [`normalize_text`] returns.
     pub(crate) fn new(text: &str, echoed: &[String]) -> ReplyText {
-        let mut head = &text[..text.floor_char_boundary(SEARCHED_BYTES_MAX)];
+        let mut head = &text[..text.floor_char_boundary(SEARCH_BYTES_MAX)];
         if head.len() < text.len() {
-            // The word that was cut may be the beginning of an address.
+            // Drop the last word if the text was truncated, since it may be the start of an
+            // address.
             head = head.trim_end_matches(is_local_part_char);
         }
         let mut text = normalize_text(head);
@@ -50,9 +53,9 @@ pub(crate) fn contains_name(text: &str) -> bool {
     without_names(text) != text
 }
 
-/// The forms in which a server may repeat an address or a host name: the domain, and the local
+/// Returns the forms in which a server may echo an address or host name: the domain, and the local
 /// part as written, unquoted, and split at the `+` of a subaddress.
-pub(crate) fn forms_of(name: &str) -> Vec<String> {
+pub(crate) fn echo_forms(name: &str) -> Vec<String> {
     let (local, domain) = name.rsplit_once('@').unwrap_or(("", name));
     let unquoted = local.replace(['"', '\\'], "");
     let (user, detail) = unquoted.split_once('+').unwrap_or_default();
@@ -91,13 +94,15 @@ fn without_addresses(text: &str) -> String {
 }
 
 fn without_names(text: &str) -> String {
-    // Spam filters write `example[.]com` so that nobody follows the link.
+    // Turn `example[.]com`, which spam filters write to disable links, back into a recognizable
+    // host name.
     let text = without_brackets(text).replace("[.]", ".");
     let words: Vec<String> = text.split(' ').map(word_without_names).collect();
     words.join(" ")
 }
 
-/// Servers put local parts, client names and message ids between `<` and `>`.
+/// Replaces each `<...>` span with `@`. Servers put local parts, client names and message ids in
+/// angle brackets.
 fn without_brackets(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for part in text.split_inclusive('>') {

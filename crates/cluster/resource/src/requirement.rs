@@ -10,11 +10,12 @@ use crate::kind::{DeliveryPoolSpec, OAuthCredential, RelayDomainSpec, SmartHostS
 
 /// The feature level from which nodes enforce `access.nextHopNetworks` and
 /// `access.maxTokenLifetimeSeconds`.
-const ACCESS_LIMITS_SINCE: u32 = 1;
-/// The feature level from which nodes know CA bundles and the other settings named below.
-const NEXT_HOP_SETTINGS_SINCE: u32 = 2;
-/// The feature level from which nodes know `delivery.catch`.
-const CATCH_SINCE: u32 = 3;
+const ACCESS_LIMITS_FEATURE_LEVEL: u32 = 1;
+/// The first node feature level that supports CA bundles, `mtaStsExceptions`, `dkim.signHeaders`,
+/// and a smart host's `limits.recipientsPerMessage`, `auth.mechanism` and `auth.oauth.credential`.
+const NEXT_HOP_SETTINGS_FEATURE_LEVEL: u32 = 2;
+/// The first node feature level that supports `delivery.catch`.
+const CATCH_FEATURE_LEVEL: u32 = 3;
 /// A name that no Secret can have, since Kubernetes forbids underscores.
 const NO_SUCH_SECRET: &str = "needs_a_newer_node";
 
@@ -33,20 +34,21 @@ impl Requirement {
             DocumentKind::RelayCluster => {
                 let body = ClusterBody::decode(body).ok()?;
                 if body.catch.is_some() {
-                    return Some(Requirement::new("delivery.catch", CATCH_SINCE));
+                    return Some(Requirement::new("delivery.catch", CATCH_FEATURE_LEVEL));
                 }
                 let networks = body.next_hop_networks.map(|_| "access.nextHopNetworks");
                 let lifetime = body.max_token_lifetime_seconds;
                 let field = networks.or(lifetime.map(|_| "access.maxTokenLifetimeSeconds"))?;
-                Some(Requirement::new(field, ACCESS_LIMITS_SINCE))
+                Some(Requirement::new(field, ACCESS_LIMITS_FEATURE_LEVEL))
             }
             DocumentKind::RelayDomain => DomainBody::decode(body).ok()?.requirement,
             DocumentKind::DeliveryPool => {
                 Requirement::for_pool(&serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?)
             }
-            DocumentKind::CaBundle => {
-                Some(Requirement::new("caSecretName", NEXT_HOP_SETTINGS_SINCE))
-            }
+            DocumentKind::CaBundle => Some(Requirement::new(
+                "caSecretName",
+                NEXT_HOP_SETTINGS_FEATURE_LEVEL,
+            )),
             _ => None,
         }
     }
@@ -58,7 +60,7 @@ impl Requirement {
         let of_hosts = spec.smart_hosts().find_map(newer_setting);
         Some(Requirement::new(
             ca.or(exceptions).or(of_hosts)?,
-            NEXT_HOP_SETTINGS_SINCE,
+            NEXT_HOP_SETTINGS_FEATURE_LEVEL,
         ))
     }
 
@@ -72,11 +74,15 @@ impl Requirement {
                 .map(|_| "dkim.signHeaders");
             headers.or(outbound.smart_hosts.iter().find_map(newer_setting))
         });
-        Some(Requirement::new(ca.or(outbound)?, NEXT_HOP_SETTINGS_SINCE))
+        Some(Requirement::new(
+            ca.or(outbound)?,
+            NEXT_HOP_SETTINGS_FEATURE_LEVEL,
+        ))
     }
 }
 
-/// The first setting of a smart host, other than its CA, that older nodes do not know.
+/// Returns the field name of the first smart host setting, other than its CA, that older nodes do
+/// not support.
 fn newer_setting(host: &SmartHostSpec) -> Option<&'static str> {
     let auth = host.auth.as_ref();
     let oauth = auth.and_then(|auth| auth.oauth.as_ref());
@@ -91,10 +97,12 @@ fn newer_setting(host: &SmartHostSpec) -> Option<&'static str> {
     }
 }
 
-/// A pool for nodes that do not meet [`Requirement::for_pool`], and would not start with its file.
+/// Returns a copy of the pool spec without newer settings, for nodes that do not meet
+/// [`Requirement::for_pool`] and would fail to start with the full spec.
 ///
-/// They trust fewer CAs and enforce MTA-STS for more domains than was asked for. Mail that needs a
-/// newer OAuth credential waits there, instead of being sent with the wrong credential or none.
+/// Those nodes trust fewer CAs and enforce MTA-STS for more domains than configured. They defer
+/// mail that needs a newer OAuth credential type, instead of sending it with the wrong credential
+/// or none.
 pub fn pool_for_older_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     let mut spec = spec.clone();
     spec.mta_sts_exceptions.clear();

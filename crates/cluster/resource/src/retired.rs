@@ -24,7 +24,7 @@ const PLACEHOLDER_SUFFIX: &str = "retired.invalid";
 pub struct RetiredDomain {
     /// The retired document, sent to all nodes.
     pub document: Document,
-    /// Lower-case A-label.
+    /// The removed domain, as lower-case A-labels.
     pub domain: String,
     /// The tenant that owned the domain.
     pub tenant: String,
@@ -121,13 +121,13 @@ pub fn domain_of_key<'a>(
     key: &DocumentKey,
     domains: impl IntoIterator<Item = &'a DocumentKey>,
 ) -> Option<&'a DocumentKey> {
-    let of = |domain: &&DocumentKey| {
+    let owns_key = |domain: &&DocumentKey| {
         let rest = key.name.strip_prefix(&domain.name);
         key.kind == DocumentKind::DkimKey
             && domain.kind == DocumentKind::RelayDomain
             && domain.namespace == key.namespace
             && rest.is_some_and(|rest| rest.starts_with('-'))
     };
-    let domains = domains.into_iter().filter(of);
+    let domains = domains.into_iter().filter(owns_key);
     domains.max_by_key(|domain| domain.name.len())
 }

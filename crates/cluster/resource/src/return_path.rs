@@ -8,7 +8,7 @@ use crate::validate::parse_domain;
 use crate::wildcard::owning_declarations;
 
 /// The field that names a return path domain.
-pub(crate) const FIELD: &str = "spec.outbound.returnPath.domain";
+pub(crate) const RETURN_PATH_FIELD: &str = "spec.outbound.returnPath.domain";
 
 /// The return path domains in use.
 #[derive(Clone, Debug, Default)]
@@ -29,8 +29,8 @@ pub(crate) struct ForeignReturnPath {
     domain: String,
 }
 
-/// Refuses a return path outside the domains that its tenant `holds`. What other tenants declare is
-/// ignored here, so that they cannot get a RelayDomain refused.
+/// Rejects a return path domain outside the tenant's own domains, for which `holds` returns true.
+/// Other tenants' declarations are ignored here, so that they cannot get this RelayDomain rejected.
 pub(crate) fn check(
     spec: &RelayDomainSpec,
     holds: impl Fn(&str) -> bool,

@@ -34,8 +34,9 @@ pub struct SmartHost {
 }
 
 impl SmartHost {
-    /// The tenant to add to a key under which this host's limits are counted, so that tenants
-    /// never share one. `None` with a login, whose credential already names a namespace.
+    /// Returns the tenant to include in the key under which this host's limits are counted, so that
+    /// tenants never share limits. Returns `None` for a pool's host, and for a host with a login,
+    /// whose credential name already includes a namespace.
     pub fn limits_scope(&self) -> Option<&str> {
         self.owner.as_deref().filter(|_| self.login.is_none())
     }
@@ -83,7 +84,7 @@ pub struct OAuthClient {
     pub client_id: Arc<str>,
     /// The requested scope, or empty for none.
     pub scope: Arc<str>,
-    /// What is presented to get a token.
+    /// The kind of credential that the relay presents to the token endpoint.
     pub credential: OAuthCredential,
 }
 
@@ -159,11 +160,12 @@ impl Catalog {
     /// Returns the route for mail accepted at `arrived_ms` (Unix milliseconds). A domain removed
     /// since then keeps its old route, because its MX records may loop back to the relay.
     pub fn route_at(&self, destination: &str, arrived_ms: u64) -> Route {
-        self.route_by(destination, arrived_ms, None)
+        self.route_with_smart_hosts(destination, arrived_ms, None)
     }
 
-    /// Like `route_at`, but prefers the smart hosts that `tenant` declared for `sender_domain`
-    /// (lowercase A-labels) to the pool's.
+    /// Returns the route for mail to `destination` that was accepted at `arrived_ms` (Unix
+    /// milliseconds). Smart hosts that `tenant` declared for `sender_domain` (lowercase A-labels)
+    /// take precedence over the pool's.
     pub fn route_from(
         &self,
         destination: &str,
@@ -172,24 +174,24 @@ impl Catalog {
         sender_domain: Option<&str>,
     ) -> Route {
         let own = sender_domain.and_then(|domain| self.smart_hosts_from(tenant, domain));
-        self.route_by(destination, arrived_ms, own)
+        self.route_with_smart_hosts(destination, arrived_ms, own)
     }
 
-    fn route_by(
+    fn route_with_smart_hosts(
         &self,
         destination: &str,
         arrived_ms: u64,
         own: Option<&Arc<[SmartHost]>>,
     ) -> Route {
         let declared = self.inbound(destination);
-        let former = self.former(destination);
+        let former = self.retired_route(destination);
         let former = former.filter(|former| arrived_ms <= former.until_ms);
         let targets = declared.map(|inbound| &inbound.targets);
         let targets = targets.or_else(|| former.map(|former| &former.targets));
         match targets {
             Some(targets) if !targets.is_empty() => Route::Targets(targets.clone()),
-            // A domain of ours goes to its own servers, never out to a smart host that would send
-            // it back.
+            // An inbound domain without targets is routed by MX, never through a smart host, which
+            // would send the mail back to us.
             Some(_) => Route::Mx,
             None => {
                 let mut lists = own.into_iter().chain([&self.smart_hosts]);
@@ -201,7 +203,7 @@ impl Catalog {
 
     /// Returns the smart hosts that `tenant` declared for mail from `domain`.
     fn smart_hosts_from(&self, tenant: &str, domain: &str) -> Option<&Arc<[SmartHost]>> {
-        let declared = self.declared.sender(domain);
+        let declared = self.declarations.sender(domain);
         if let Some(declared) = declared.filter(|declared| *declared.tenant == *tenant) {
             return self.smart_hosts_by_domain.get(&declared.domain);
         }
@@ -219,7 +221,7 @@ impl Catalog {
     /// Returns the tenants whose routes depend on the sender.
     pub fn tenants_routed_by_sender(&self) -> HashSet<Arc<str>> {
         let declared = self.smart_hosts_by_domain.keys();
-        let declared = declared.filter_map(|domain| self.declared.named(domain));
+        let declared = declared.filter_map(|domain| self.declarations.by_name(domain));
         let former = self.former_senders.iter().map(|one| one.tenant.clone());
         let tenants = declared.map(|declared| declared.tenant.clone());
         tenants.chain(former).collect()
@@ -230,7 +232,7 @@ impl Catalog {
         let declared = |catalog: &Catalog| -> Vec<(Arc<str>, Arc<str>)> {
             let domains = catalog.smart_hosts_by_domain.keys();
             let named = domains.filter_map(|domain| {
-                let declared = catalog.declared.named(domain)?;
+                let declared = catalog.declarations.by_name(domain)?;
                 Some((declared.tenant.clone(), domain.clone()))
             });
             named.collect()
@@ -242,7 +244,8 @@ impl Catalog {
         moved.map(|(tenant, _)| tenant).collect()
     }
 
-    /// Every credential that a smart host needs, `<namespace>/<secret>`, each once and in order.
+    /// Returns the names (`<namespace>/<secret>`) of all credentials that smart hosts need, sorted
+    /// and deduplicated.
     pub fn credentials(&self) -> impl Iterator<Item = &str> {
         let own = self.smart_hosts_by_domain.values();
         let former = self.former_senders.iter().map(|one| &one.smart_hosts);
@@ -254,17 +257,17 @@ impl Catalog {
     }
 
     /// Returns the retired route of a domain, or of a wildcard that covers it.
-    fn former(&self, domain: &str) -> Option<&RetiredRoute> {
-        if self.retired.is_empty() {
+    fn retired_route(&self, domain: &str) -> Option<&RetiredRoute> {
+        if self.retired_routes.is_empty() {
             return None;
         }
-        let own = self.retired.get(domain);
-        own.or_else(|| wildcards_of(domain).find_map(|one| self.retired.get(one.as_str())))
+        let own = self.retired_routes.get(domain);
+        own.or_else(|| wildcards_of(domain).find_map(|one| self.retired_routes.get(one.as_str())))
     }
 
     /// Records the route of a removed domain. The latest removal wins.
-    pub(crate) fn keep_route(&mut self, domain: &Arc<str>, former: RetiredRoute) {
-        let kept = self.retired.entry(domain.clone());
+    pub(crate) fn add_retired_route(&mut self, domain: &Arc<str>, former: RetiredRoute) {
+        let kept = self.retired_routes.entry(domain.clone());
         let kept = kept.or_insert_with(|| former.clone());
         if kept.until_ms < former.until_ms {
             *kept = former;
@@ -273,8 +276,8 @@ impl Catalog {
 
     /// Records the smart hosts of a removed sender domain, unless the same tenant has declared it
     /// again.
-    pub(crate) fn keep_sender(&mut self, former: RetiredSender) {
-        let again = self.declared.named(&former.domain);
+    pub(crate) fn add_retired_sender(&mut self, former: RetiredSender) {
+        let again = self.declarations.by_name(&former.domain);
         let again = again.is_some_and(|live| live.outbound && live.tenant == former.tenant);
         let known =
             |one: &RetiredSender| (&one.tenant, &one.domain) == (&former.tenant, &former.domain);
@@ -284,10 +287,10 @@ impl Catalog {
     }
 
     /// Carries over the smart hosts of removed sender domains from `before`.
-    pub(crate) fn keep_senders_of(&mut self, before: &Catalog) {
+    pub(crate) fn carry_over_senders(&mut self, before: &Catalog) {
         for (domain, smart_hosts) in &before.smart_hosts_by_domain {
-            if let Some(declared) = before.declared.named(domain) {
-                self.keep_sender(RetiredSender {
+            if let Some(declared) = before.declarations.by_name(domain) {
+                self.add_retired_sender(RetiredSender {
                     tenant: declared.tenant.clone(),
                     domain: domain.clone(),
                     smart_hosts: smart_hosts.clone(),
@@ -295,7 +298,7 @@ impl Catalog {
             }
         }
         for former in &before.former_senders {
-            self.keep_sender(former.clone());
+            self.add_retired_sender(former.clone());
         }
     }
 }

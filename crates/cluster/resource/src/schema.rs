@@ -30,19 +30,19 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
         EventSink::crd(),
     ]
     .into_iter()
-    .map(finish)
+    .map(finalize_crd)
     .collect()
 }
 
-fn finish(crd: CustomResourceDefinition) -> CustomResourceDefinition {
+fn finalize_crd(crd: CustomResourceDefinition) -> CustomResourceDefinition {
     let kind = &crd.spec.names.kind;
     let has_pods = kind == "RelayCluster" || kind.ends_with("Pool");
     let mut value = serde_json::to_value(crd).expect("a CRD is JSON");
     if let Some(schema) = value.pointer_mut("/spec/versions/0/schema/openAPIV3Schema") {
-        tidy(schema);
+        normalize_schema(schema);
         if has_pods {
-            // kstatus takes an object without a status for ready, so Helm would not wait for the
-            // operator.
+            // Set a default status, because kstatus treats an object without one as ready, and Helm
+            // would then not wait for the operator.
             schema["properties"]["status"]["default"] = json!({"observedGeneration": -1});
         }
     }
@@ -53,7 +53,7 @@ fn finish(crd: CustomResourceDefinition) -> CustomResourceDefinition {
 
 /// Normalizes a schema recursively. Properties named `default` or `format` are not keywords and are
 /// kept.
-fn tidy(schema: &mut Value) {
+fn normalize_schema(schema: &mut Value) {
     let Value::Object(schema) = schema else {
         return;
     };
@@ -70,11 +70,11 @@ fn tidy(schema: &mut Value) {
         None => {}
     }
     if let Some(Value::Object(properties)) = schema.get_mut("properties") {
-        properties.values_mut().for_each(tidy);
+        properties.values_mut().for_each(normalize_schema);
     }
     for under in ["items", "additionalProperties"] {
         if let Some(schema) = schema.get_mut(under) {
-            tidy(schema);
+            normalize_schema(schema);
         }
     }
 }
@@ -119,7 +119,7 @@ pub(crate) fn date_time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "format": "date-time"})
 }
 
-/// A lower-case host or domain name (A-labels).
+/// Schema of a lower-case host or domain name (A-labels).
 pub(crate) fn host_name(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -151,7 +151,7 @@ pub(crate) fn written_name(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// A mail address with a plain local part, and a domain of A-labels.
+/// Schema of a mail address with an unquoted local part and a domain of A-labels.
 pub(crate) fn address(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -196,7 +196,7 @@ pub(crate) fn networks<const MAX: usize>(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// `HOST:PORT` or `unix:/PATH`.
+/// Schema of a milter address: `HOST:PORT` or `unix:/PATH`.
 pub(crate) fn milter_address(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -208,18 +208,18 @@ pub(crate) fn milter_address(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Names of kinds of events.
+/// Schema of a list of event kind names.
 pub(crate) fn event_kinds(_: &mut SchemaGenerator) -> Schema {
     let names = events::Kind::ALL.map(events::Kind::as_str);
     json_schema!({"type": "array", "maxItems": names.len(), "items": {"type": "string", "enum": names}})
 }
 
-/// A DNS label.
+/// Schema of a DNS label.
 pub(crate) fn label(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "minLength": 1, "maxLength": 63, "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"})
 }
 
-/// Name of a Secret whose contents go to nodes.
+/// Schema of the name of a Secret whose contents are distributed to nodes.
 pub(crate) fn secret_name(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "minLength": 1, "maxLength": 128, "pattern": "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$"})
 }

@@ -21,7 +21,7 @@ const NONCE_BYTES: usize = 12;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealContext<'a> {
     cluster_id: &'a [u8; 16],
-    place: SecretId<'a>,
+    secret_id: SecretId<'a>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,10 @@ impl<'a> SealContext<'a> {
     /// Creates the context for a DKIM key from the cluster's UUID, the domain and the selector.
     pub fn key(cluster_id: &'a [u8; 16], domain: &'a str, selector: &'a str) -> SealContext<'a> {
         let place = SecretId::Key([domain, selector]);
-        SealContext { cluster_id, place }
+        SealContext {
+            cluster_id,
+            secret_id: place,
+        }
     }
 
     /// Creates the context for a smart host credential from the cluster's UUID and the Secret's
@@ -47,7 +50,10 @@ impl<'a> SealContext<'a> {
         secret: &'a str,
     ) -> SealContext<'a> {
         let place = SecretId::Credential(["credential", namespace, secret]);
-        SealContext { cluster_id, place }
+        SealContext {
+            cluster_id,
+            secret_id: place,
+        }
     }
 
     /// Creates the context for an EventSink's secrets from the cluster's UUID and its namespace and
@@ -58,14 +64,17 @@ impl<'a> SealContext<'a> {
         name: &'a str,
     ) -> SealContext<'a> {
         let place = SecretId::Credential(["sink", namespace, name]);
-        SealContext { cluster_id, place }
+        SealContext {
+            cluster_id,
+            secret_id: place,
+        }
     }
 
     /// Encodes the context. Each part is length-prefixed, so different contexts never encode the
     /// same.
     fn associated_data(&self) -> Vec<u8> {
         let mut out = self.cluster_id.to_vec();
-        let parts = match &self.place {
+        let parts = match &self.secret_id {
             SecretId::Key(parts) => &parts[..],
             SecretId::Credential(parts) => parts,
         };
@@ -77,7 +86,7 @@ impl<'a> SealContext<'a> {
     }
 }
 
-/// A sealed secret.
+/// A secret encrypted with a sealing key (AES-256-GCM).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
     /// Id of the sealing key.
@@ -95,7 +104,7 @@ pub struct SecretBody {
     /// Login name, or empty if the smart host's settings give it.
     #[prost(string, tag = "1")]
     pub username: String,
-    /// A password; where there is none, an application's secret.
+    /// The password. Also used as the OAuth client secret if `client_secret` is empty.
     #[prost(string, tag = "2")]
     pub password: String,
     /// The OAuth 2.0 client secret. If empty, `password` is used.
@@ -116,7 +125,7 @@ pub struct CertificateBody {
     /// DER-encoded certificates, in any order.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub chain: Vec<Vec<u8>>,
-    /// PKCS#8 in DER.
+    /// The private key, as PKCS#8 DER.
     #[prost(bytes = "vec", tag = "2")]
     pub key: Vec<u8>,
 }
@@ -203,7 +212,7 @@ pub enum OpenError {
     Refused(String),
 }
 
-/// A sealing key with its name.
+/// A key that encrypts secrets in config documents, with its id.
 #[derive(Clone)]
 pub struct SealingKey {
     id: String,
@@ -269,9 +278,9 @@ impl SealingKey {
         LessSafeKey::new(key)
     }
 
-    /// Seals a secret.
-    pub fn seal(&self, bound: SealContext<'_>, secret: &[u8]) -> Sealed {
-        let aad = bound.associated_data();
+    /// Encrypts `secret` so that it can be decrypted only with this key and the same context.
+    pub fn seal(&self, context: SealContext<'_>, secret: &[u8]) -> Sealed {
+        let aad = context.associated_data();
         let mut mac = hmac::Context::with_key(&self.nonce);
         mac.update(&aad);
         mac.update(secret);
@@ -293,12 +302,12 @@ impl SealingKey {
         }
     }
 
-    fn open(&self, bound: SealContext<'_>, sealed: &Sealed) -> Option<Vec<u8>> {
+    fn open(&self, context: SealContext<'_>, sealed: &Sealed) -> Option<Vec<u8>> {
         let nonce = Nonce::try_assume_unique_for_key(&sealed.nonce).ok()?;
         let mut buffer = sealed.sealed.to_vec();
         let plain = self
             .aead()
-            .open_in_place(nonce, Aad::from(bound.associated_data()), &mut buffer)
+            .open_in_place(nonce, Aad::from(context.associated_data()), &mut buffer)
             .ok()?;
         Some(plain.to_vec())
     }
@@ -327,10 +336,10 @@ impl SealingKeys {
     ///
     /// # Errors
     /// Returns [`OpenError`] if the key is missing or wrong, or the context differs.
-    pub fn open(&self, bound: SealContext<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
+    pub fn open(&self, context: SealContext<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
         let key = self.keys.iter().find(|key| key.id == sealed.key_id);
         let key = key.ok_or_else(|| OpenError::UnknownKey(sealed.key_id.clone()))?;
-        key.open(bound, sealed)
+        key.open(context, sealed)
             .ok_or_else(|| OpenError::Refused(sealed.key_id.clone()))
     }
 }
@@ -391,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_cannot_be_shifted_into_one_another() {
+    fn context_parts_are_not_ambiguous() {
         let key = SealingKey::new("1", &[1; 32]);
         let sealed = key.seal(bound("ab", "c"), b"secret");
         assert!(key.open(bound("a", "bc"), &sealed).is_none());
@@ -399,16 +408,12 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_fixed() {
-        // The nonce was computed by another program too. A change would make every node fetch every
-        // key again, and an older node lose them.
+    fn sealed_format_matches_test_vector() {
+        // Pins the output format; the nonce was cross-checked with an independent implementation. A
+        // change would make every node fetch every key again, and older nodes would lose their
+        // keys.
         let sealed = SealingKey::new("1", &[1; 32]).seal(bound("a.example", "s"), b"secret");
-        let hex = |octets: &[u8]| {
-            octets
-                .iter()
-                .map(|b| format!("{b:02x}"))
-                .collect::<String>()
-        };
+        let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(
             (hex(&sealed.nonce).as_str(), hex(&sealed.sealed).as_str()),
             (

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::document::SharedLimitsBody;
 use crate::encode::Validator;
 use crate::kind::SharedLimitsSpec;
-use crate::validate::bounded;
+use crate::validate::check_bounds;
 
 /// Maximum shared connection limit: a hundred nodes, each at its own maximum.
 const CONNECTIONS_MAX: u32 = 1_000_000;
@@ -17,7 +17,7 @@ const _: () = assert!(PER_SECOND_MAX.checked_mul(3600).is_some());
 /// Limits shared by all delivery nodes. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SharedLimits {
-    /// Open connections.
+    /// Maximum open connections, or 0 for no limit.
     pub connections: u32,
     /// Messages per second.
     pub per_second: u32,
@@ -65,7 +65,7 @@ impl fmt::Display for SharedLimits {
 }
 
 /// Encodes the limits, or returns `None` if none is set.
-pub(crate) fn written(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody> {
+pub(crate) fn encode_limits(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody> {
     (!spec.is_none()).then_some(SharedLimitsBody {
         connections: spec.connections,
         messages_per_second: spec.messages_per_second,
@@ -87,8 +87,8 @@ pub(crate) fn validate(
             PER_SECOND_MAX,
         ),
     ] {
-        let value = bounded(value.unwrap_or_default(), 0, max);
-        check.value(&format!("{field}.{name}"), value);
+        let value = check_bounds(value.unwrap_or_default(), 0, max);
+        check.ok_or_record(&format!("{field}.{name}"), value);
     }
-    written(spec)
+    encode_limits(spec)
 }

@@ -1,4 +1,4 @@
-//! Webhook receivers as delivery nodes know them, and their signing secrets.
+//! Webhook (EventSink) settings for delivery nodes, and their signing secrets.
 
 use std::fmt;
 
@@ -10,8 +10,8 @@ use crate::document::{Audience, CredentialBody, Document, DocumentKey, DocumentK
 use crate::seal::{OpenError, SealContext, Sealed, SealingKey, SealingKeys};
 use crate::text::decode_text;
 
-/// Marks a secret whose remainder is base64.
-const PREFIX: &str = "whsec_";
+/// Prefix of a webhook signing secret whose remainder is base64.
+const BASE64_SECRET_PREFIX: &str = "whsec_";
 /// Minimum signing key length in bytes, per Standard Webhooks.
 const KEY_BYTES_MIN: usize = 24;
 /// Maximum signing key length in bytes. Anything longer is the wrong file.
@@ -19,14 +19,14 @@ const KEY_BYTES_MAX: usize = 256;
 /// Maximum total size of a webhook's DER CA certificates, which must fit in a document.
 const CA_BYTES_MAX: usize = 24 << 10;
 
-/// An EventSink.
+/// The settings of one webhook, decoded from an EventSink resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sink {
     /// The EventSink's namespace, which is its tenant.
     pub namespace: String,
     /// The EventSink's name.
     pub name: String,
-    /// Where batches are posted.
+    /// The URL that event batches are posted to.
     pub url: String,
     /// The webhook receives the events of every tenant.
     pub all_tenants: bool,
@@ -38,13 +38,14 @@ pub struct Sink {
     pub batch_events: u32,
     /// How long an event may wait for its batch to fill, seconds.
     pub batch_seconds: u32,
-    /// Delivery is paused, and the webhook's cursors are kept.
+    /// Event delivery is paused. The webhook keeps its position in the event history, so it can
+    /// resume there.
     pub suspended: bool,
     /// `None` while this node has no usable Secret for the webhook. Nothing may be sent then.
     pub secrets: Option<SinkSecrets>,
 }
 
-/// A sink subscribes to an event kind that only a newer version knows.
+/// A webhook subscribes to an event kind that only a newer version supports.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this program does not know event kind {0}; upgrade it")]
 pub struct UnknownEventKind(u32);
@@ -89,7 +90,7 @@ impl fmt::Debug for SinkSecrets {
     }
 }
 
-/// An unusable Secret of a sink. The message is worded to follow the Secret's name, and never
+/// Why a webhook's Secret is unusable. The message is worded to follow the Secret's name, and never
 /// quotes its contents.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SinkSecretError {
@@ -102,9 +103,9 @@ pub enum SinkSecretError {
          -base64 32`"
     )]
     Key {
-        /// `current` or `next`.
+        /// The Secret entry that holds the key: `current` or `next`.
         name: &'static str,
-        /// What is wrong with it.
+        /// Why the key is invalid.
         error: WebhookKeyError,
     },
     /// The CA certificates cannot be parsed.
@@ -122,14 +123,14 @@ pub enum WebhookKeyError {
     #[error("is not text")]
     NotText,
     /// The text is neither prefixed base64 nor printable ASCII.
-    #[error("is neither {PREFIX} with base64 nor one line of plain ASCII")]
+    #[error("is neither {BASE64_SECRET_PREFIX} with base64 nor one line of plain ASCII")]
     Malformed,
     /// The key is too short or too long. Holds its length in bytes.
     #[error("is a key of {0} octets, not {KEY_BYTES_MIN} to {KEY_BYTES_MAX}")]
     Length(usize),
 }
 
-/// A sink's sealed secrets cannot be opened.
+/// Why a webhook's encrypted secrets cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenSinkSecretsError {
     /// Decryption failed.
@@ -141,7 +142,7 @@ pub enum OpenSinkSecretsError {
 }
 
 impl SinkSecrets {
-    /// The keys of the Secret, or the files of its directory.
+    /// Names of the entries in a webhook's Secret, or of the files in its directory.
     pub const FILES: [&str; 3] = ["current", "next", "ca.crt"];
 
     /// Parses the contents of [`SinkSecrets::FILES`].
@@ -157,7 +158,7 @@ impl SinkSecrets {
             keys: vec![key("current", current)?],
             ca: Vec::new(),
         };
-        // Templates leave optional keys empty.
+        // Treat an empty optional entry as absent, because templates often leave them empty.
         if let Some(next) = next.filter(|next| !next.trim_ascii().is_empty()) {
             secrets.keys.push(key("next", next)?);
         }
@@ -171,14 +172,19 @@ impl SinkSecrets {
         Ok(secrets)
     }
 
-    /// The key of the document with a sink's secrets.
+    /// Returns the key of the config document that holds a webhook's secrets.
     pub fn key(namespace: &str, sink: &str) -> DocumentKey {
         DocumentKey::new(DocumentKind::SinkSecret, namespace, sink)
     }
 
     /// Seals the secrets into a document that only delivery nodes receive and can open.
-    pub fn seal(&self, with: &SealingKey, cluster_id: &[u8; 16], key: DocumentKey) -> Document {
-        let sealed = with.seal(
+    pub fn seal(
+        &self,
+        sealing_key: &SealingKey,
+        cluster_id: &[u8; 16],
+        key: DocumentKey,
+    ) -> Document {
+        let sealed = sealing_key.seal(
             SealContext::sink(cluster_id, &key.namespace, &key.name),
             &self.encode_to_vec(),
         );
@@ -190,17 +196,18 @@ impl SinkSecrets {
         Document::encode(key, 0, Audience::Delivery, &body)
     }
 
-    /// Opens what [`SinkSecrets::seal`] made.
+    /// Decrypts and decodes secrets that [`SinkSecrets::seal`] encrypted.
     ///
     /// # Errors
-    /// The sealing key is missing, or the document belongs to another sink or cluster.
+    /// Fails if the sealing key is missing, or if the document belongs to another webhook or
+    /// cluster.
     pub fn open(
-        with: &SealingKeys,
+        sealing_key: &SealingKeys,
         cluster_id: &[u8; 16],
         key: &DocumentKey,
         sealed: &Sealed,
     ) -> Result<SinkSecrets, OpenSinkSecretsError> {
-        let opened = with.open(
+        let opened = sealing_key.open(
             SealContext::sink(cluster_id, &key.namespace, &key.name),
             sealed,
         );
@@ -211,7 +218,7 @@ impl SinkSecrets {
 fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, WebhookKeyError> {
     let text = decode_text(bytes).map_err(|_| WebhookKeyError::NotText)?;
     let text = text.trim();
-    let key = match text.strip_prefix(PREFIX) {
+    let key = match text.strip_prefix(BASE64_SECRET_PREFIX) {
         Some(encoded) => keys::base64::decode(encoded),
         None => text
             .bytes()

@@ -19,7 +19,7 @@ use crate::shared_limits::PER_SECOND_MAX;
 use crate::target::{
     Target, TlsPolicy, decode_target, parse_ca, parse_next_hop, qualified_name, target_body,
 };
-use crate::validate::{bounded, parse_address, parse_secret_name};
+use crate::validate::{check_bounds, parse_address, parse_secret_name};
 use crate::wildcard::parse_declared;
 
 /// Maximum smart hosts per pool or domain: enough for two providers and spares.
@@ -47,7 +47,7 @@ pub(crate) fn parse_all(
 ) -> Vec<SmartHost> {
     if all.len() > SMART_HOSTS_MAX {
         let text = format!("{} entries; at most {SMART_HOSTS_MAX}", all.len());
-        check.fault(field, text);
+        check.add_error(field, text);
     }
     let numbered = all.iter().enumerate();
     numbered
@@ -62,9 +62,9 @@ pub(crate) fn parse(
     namespace: &str,
     spec: &SmartHostSpec,
 ) -> Option<SmartHost> {
-    let port = bounded(spec.port, 1, u16::MAX);
-    check.value(&format!("{field}.port"), port);
-    let host = check.value(&format!("{field}.host"), parse_next_hop(&spec.host));
+    let port = check_bounds(spec.port, 1, u16::MAX);
+    check.ok_or_record(&format!("{field}.port"), port);
+    let host = check.ok_or_record(&format!("{field}.host"), parse_next_hop(&spec.host));
     let tls = match spec.tls() {
         SmartHostTls::Opportunistic => TlsPolicy::Opportunistic,
         SmartHostTls::Encrypted => TlsPolicy::Encrypted,
@@ -78,7 +78,7 @@ pub(crate) fn parse(
             if !matches!(tls, TlsPolicy::Required | TlsPolicy::Implicit) {
                 let text = "a login is sent only to a server whose certificate was verified; write `tls: Required`, or `tls: Implicit` \
                             for a port like 465";
-                check.fault(format!("{field}.tls"), text);
+                check.add_error(format!("{field}.tls"), text);
             }
             Some(parse_auth(
                 check,
@@ -89,9 +89,9 @@ pub(crate) fn parse(
         }
     };
     let sender = spec.sender.as_deref().map(parse_address).transpose();
-    let sender = check.value(&format!("{field}.sender"), sender);
+    let sender = check.ok_or_record(&format!("{field}.sender"), sender);
     let domains = format!("{field}.recipientDomains");
-    let domains = check.each(
+    let domains = check.parse_each(
         &domains,
         RECIPIENT_DOMAINS_MAX,
         &spec.recipient_domains,
@@ -102,11 +102,11 @@ pub(crate) fn parse(
         .map(ProviderPreset::for_provider)
         .unwrap_or_default();
     let own = &spec.limits;
-    let connections = bounded(own.connections.unwrap_or_default(), 0, CONNECTIONS_MAX);
-    check.value(&format!("{field}.limits.connections"), connections);
+    let connections = check_bounds(own.connections.unwrap_or_default(), 0, CONNECTIONS_MAX);
+    check.ok_or_record(&format!("{field}.limits.connections"), connections);
     let per_second = own.messages_per_second.unwrap_or_default();
-    let per_second = bounded(per_second, 0, PER_SECOND_MAX);
-    check.value(&format!("{field}.limits.messagesPerSecond"), per_second);
+    let per_second = check_bounds(per_second, 0, PER_SECOND_MAX);
+    check.ok_or_record(&format!("{field}.limits.messagesPerSecond"), per_second);
     // An explicit limit overrides the preset, even if it is 0 (no limit).
     let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, nonzero);
     let target = Target {
@@ -155,25 +155,25 @@ fn parse_auth(
         && (!auth.secret_name.is_empty() || auth.username.is_some() || auth.oauth.is_some())
     {
         let text = "a certificate stands in the place of a login; leave secretName, username and oauth out, or clientCertificate";
-        check.fault(format!("{field}.clientCertificate"), text);
+        check.add_error(format!("{field}.clientCertificate"), text);
     }
     let secret = if auth.uses_workload_identity() {
         if !auth.secret_name.is_empty() {
             let text = "WorkloadIdentity needs no Secret; remove this field";
-            check.fault(format!("{field}.secretName"), text);
+            check.add_error(format!("{field}.secretName"), text);
         }
         if auth.username.is_none() {
             let text = "WorkloadIdentity needs it; write the mailbox that mail is sent as";
-            check.fault(format!("{field}.username"), text);
+            check.add_error(format!("{field}.username"), text);
         }
         Ok(String::new())
     } else {
         parse_secret_name(auth.secret())
     };
-    let secret = check.value(&format!("{field}.{written}"), secret);
+    let secret = check.ok_or_record(&format!("{field}.{written}"), secret);
     let username = auth.username.as_deref();
     let username = username.map(|name| parse_word("a name", name, 1, USERNAME_BYTES_MAX));
-    let username = check.value(&format!("{field}.username"), username.transpose());
+    let username = check.ok_or_record(&format!("{field}.username"), username.transpose());
     let mechanism = parse_mechanism(check, &format!("{field}.mechanism"), auth);
     let oauth = match &auth.oauth {
         None => None,
@@ -199,13 +199,13 @@ fn parse_mechanism(check: &mut Validator, field: &str, auth: &SmartHostAuth) -> 
     };
     if auth.client_certificate.is_some() {
         let text = "no AUTH command is sent with clientCertificate; remove this field";
-        check.fault(field, text);
+        check.add_error(field, text);
     } else if sends_token && auth.oauth.is_none() {
         let text = "needs a token; add `oauth`, or write PLAIN, LOGIN or SCRAM-SHA-256";
-        check.fault(field, format!("{mechanism} {text}"));
+        check.add_error(field, format!("{mechanism} {text}"));
     } else if !sends_token && auth.oauth.is_some() {
         let text = "needs a password; remove `oauth`, or write XOAUTH2 or OAUTHBEARER";
-        check.fault(field, format!("{mechanism} {text}"));
+        check.add_error(field, format!("{mechanism} {text}"));
     }
     Some(mechanism)
 }
@@ -241,15 +241,15 @@ enum AuthFieldError {
 
 fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<OAuthClient> {
     let id = parse_word("an id", &oauth.client_id, 1, CLIENT_ID_BYTES_MAX);
-    let url = check.value(&format!("{field}.tokenURL"), parse_url(&oauth.token_url));
-    let id = check.value(&format!("{field}.clientId"), id);
-    // A scope is a list of words with blanks between.
+    let url = check.ok_or_record(&format!("{field}.tokenURL"), parse_url(&oauth.token_url));
+    let id = check.ok_or_record(&format!("{field}.clientId"), id);
+    // Allow spaces, because an OAuth scope is a space-separated list.
     let scope = if oauth.scope.len() > SCOPE_BYTES_MAX || oauth.scope.contains(char::is_control) {
         Err(AuthFieldError::Scope)
     } else {
         Ok(oauth.scope.trim().into())
     };
-    let scope = check.value(&format!("{field}.scope"), scope);
+    let scope = check.ok_or_record(&format!("{field}.scope"), scope);
     Some(OAuthClient {
         token_url: url?,
         client_id: id?,
@@ -296,14 +296,18 @@ fn parse_url(text: &str) -> Result<Arc<str>, AuthFieldError> {
 
 /// Builds the document for a sealed smart host credential, named after its Secret. Only delivery
 /// nodes receive it and can open it.
-pub fn credential(of: ResourceId<'_>, sealed: Sealed) -> Document {
+pub fn credential(resource_id: ResourceId<'_>, sealed: Sealed) -> Document {
     let body = CredentialBody {
         seal: sealed.key_id,
         nonce: sealed.nonce,
         sealed: sealed.sealed,
     };
-    let name = DocumentKey::new(DocumentKind::Credential, of.namespace, of.name);
-    Document::encode(name, of.generation, Audience::Delivery, &body)
+    let name = DocumentKey::new(
+        DocumentKind::Credential,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    Document::encode(name, resource_id.generation, Audience::Delivery, &body)
 }
 
 /// Encodes a smart host. Its credential must be in the document's own namespace.
@@ -388,16 +392,17 @@ pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHos
 /// Why a node cannot use the login of a RelayDomain's smart host.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
-    /// The tenant chooses the token URL, and so could collect the node's own token.
+    /// A RelayDomain's smart host uses workload identity. This is forbidden because the tenant
+    /// chooses the token URL and could collect the node's own token.
     #[error(
         "WorkloadIdentity is allowed only in a DeliveryPool, because the token URL receives the \
          identity of the delivery nodes; use ClientSecret, RefreshToken or Certificate"
     )]
     WorkloadIdentity,
-    /// A newer program wrote the document.
+    /// The OAuth credential type is unknown, probably written by a newer version.
     #[error("unknown OAuth credential type {0}; upgrade this node")]
     UnknownCredential(u32),
-    /// A newer program wrote the document.
+    /// The SASL mechanism is unknown, probably written by a newer version.
     #[error("unknown SASL mechanism {0}; upgrade this node")]
     UnknownMechanism(String),
 }

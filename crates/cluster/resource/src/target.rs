@@ -13,9 +13,9 @@ use crate::validate::{HostError, parse_host, parse_secret_name};
 /// A host name (lower-case A-label) or an address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Host {
-    /// To be resolved to addresses (A and AAAA, never MX).
+    /// A host name that is resolved through A and AAAA records, never MX.
     Name(String),
-    /// Used as it is.
+    /// An IP address, which needs no lookup.
     Ip(IpAddr),
 }
 
@@ -31,7 +31,7 @@ impl fmt::Display for Host {
 /// A mail server that was declared by name or address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
-    /// The server.
+    /// The server's host name or IP address.
     pub host: Host,
     /// The server's TCP port.
     pub port: u16,
@@ -39,8 +39,8 @@ pub struct Target {
     pub tls: TlsPolicy,
     /// The server speaks LMTP (RFC 2033), with one reply per recipient.
     pub lmtp: bool,
-    /// The bundle that is trusted for this server only, beside the usual roots: a name for
-    /// [`crate::Catalog::ca_bundle`].
+    /// Name of a CA bundle that is trusted for this server only, in addition to the default roots.
+    /// Look it up with [`crate::Catalog::ca_bundle`].
     pub ca: Option<Arc<str>>,
 }
 
@@ -56,7 +56,8 @@ pub enum TlsPolicy {
     Encrypted,
     /// STARTTLS is required, with a certificate for the host from a trusted CA.
     Required,
-    /// Like `Required`, but TLS starts with the connection (RFC 8314).
+    /// Implicit TLS (RFC 8314): the handshake starts as soon as the connection opens, and the
+    /// certificate must be from a trusted CA.
     Implicit,
 }
 
@@ -93,10 +94,10 @@ pub(crate) fn parse_ca(
     tls: TlsPolicy,
 ) -> Option<Arc<str>> {
     let field = format!("{field}.caSecretName");
-    let secret = check.value(&field, parse_secret_name(secret?))?;
+    let secret = check.ok_or_record(&field, parse_secret_name(secret?))?;
     if !matches!(tls, TlsPolicy::Required | TlsPolicy::Implicit) {
         let text = "the server's certificate would not be checked; write `tls: Required`";
-        check.fault(field, text);
+        check.add_error(field, text);
     }
     Some(qualified_name(namespace, &secret))
 }

@@ -14,12 +14,14 @@ pub struct AcceptanceInfo<'a> {
     pub sender_domain: &'a str,
 }
 
-/// Removal times of declarations in Unix milliseconds, by domain and then tenant.
+/// When each tenant's declaration of a domain (its RelayDomain) was removed, in Unix milliseconds.
+/// Keyed by domain, then by tenant.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RemovedDeclarations(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
 
 impl RemovedDeclarations {
-    /// Records a removal, keeping the latest time.
+    /// Records that `tenant` stopped declaring `domain` at `at_ms` (Unix milliseconds). Keeps the
+    /// latest time.
     pub fn add(&mut self, domain: &Arc<str>, tenant: &Arc<str>, at_ms: u64) {
         let of_domain = self.0.entry(domain.clone()).or_default();
         let known = of_domain.entry(tenant.clone()).or_default();

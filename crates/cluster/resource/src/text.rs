@@ -2,15 +2,16 @@
 
 use util::text::Utf16;
 
-/// Without a byte-order mark, UTF-16 is detected by YAML files starting with ASCII characters.
+/// Number of leading bytes inspected to detect UTF-16 without a byte-order mark. This works because
+/// YAML files start with ASCII characters.
 const SNIFF_BYTES: usize = 4;
 /// The byte-order mark in UTF-8.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// The DOS end-of-file character.
 const END_OF_TEXT: char = '\u{1a}';
 
-/// The size limit in bytes of a file that starts with these four bytes. UTF-16 and UTF-32 need
-/// more bytes than UTF-8 for the same text.
+/// Returns the size limit in bytes for a file whose first four bytes are `start`. The limit is
+/// higher for UTF-16 and UTF-32, which need more bytes than UTF-8 for the same text.
 pub fn file_bytes_max(start: &[u8]) -> u64 {
     let bytes_per_unit = match start {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => 4,
@@ -27,17 +28,19 @@ pub fn file_bytes_max(start: &[u8]) -> u64 {
 /// Returns a message that describes the invalid encoding and how to fix it.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
-        [0xff, 0xfe, 0, 0, rest @ ..] => utf32(rest, u32::from_le_bytes)?,
-        [0, 0, 0xfe, 0xff, rest @ ..] => utf32(rest, u32::from_be_bytes)?,
+        [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes)?,
+        [0, 0, 0xfe, 0xff, rest @ ..] => decode_utf32(rest, u32::from_be_bytes)?,
         _ => match Utf16::detect(bytes, SNIFF_BYTES) {
-            Some(text) => text.decode().ok_or_else(|| damaged("UTF-16"))?,
-            None => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
+            Some(text) => text
+                .decode()
+                .ok_or_else(|| invalid_encoding_message("UTF-16"))?,
+            None => decode_utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
         },
     };
     if let Some(at) = text.find('\0') {
         return Err(format!(
             "line {} holds a NUL octet, so this is no text; write the file again",
-            line(&text.as_bytes()[..at])
+            line_number(&text.as_bytes()[..at])
         ));
     }
     Ok(normalize_whitespace(text.trim_end_matches(END_OF_TEXT)))
@@ -70,34 +73,35 @@ fn normalize_whitespace(text: &str) -> String {
     out
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
     let text = std::str::from_utf8(bytes);
     text.map(str::to_owned).map_err(|error| {
         let at = error.valid_up_to();
         format!(
             "line {} holds the octet 0x{:02X}, which is not UTF-8: the file was saved in an older encoding (such as \
              Windows-1252); save it as UTF-8",
-            line(&bytes[..at]),
+            line_number(&bytes[..at]),
             bytes.get(at).copied().unwrap_or_default()
         )
     })
 }
 
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
+fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
     let fours = bytes.chunks_exact(4);
     let whole = fours.remainder().is_empty();
     let text: Option<String> = fours
         .map(|four| char::from_u32(unit([four[0], four[1], four[2], four[3]])))
         .collect();
-    text.filter(|_| whole).ok_or_else(|| damaged("UTF-32"))
+    text.filter(|_| whole)
+        .ok_or_else(|| invalid_encoding_message("UTF-32"))
 }
 
-fn damaged(encoding: &str) -> String {
+fn invalid_encoding_message(encoding: &str) -> String {
     format!("it begins as {encoding} and does not go on as such; save it as UTF-8")
 }
 
 /// Returns the line number at the end of `before`.
-fn line(before: &[u8]) -> usize {
+fn line_number(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
@@ -107,7 +111,7 @@ mod tests {
 
     const TEXT: &str = "kind: X # für Köln\na: 1\n";
 
-    fn units<const N: usize>(mark: &[u8], each: impl Fn(char) -> [u8; N]) -> Vec<u8> {
+    fn encode_sample_text<const N: usize>(mark: &[u8], each: impl Fn(char) -> [u8; N]) -> Vec<u8> {
         let mut bytes = mark.to_vec();
         bytes.extend(TEXT.chars().flat_map(each));
         bytes
@@ -118,12 +122,12 @@ mod tests {
         for bytes in [
             TEXT.as_bytes().to_vec(),
             [UTF8_BOM, TEXT.as_bytes()].concat(),
-            units(b"\xff\xfe", |c| (c as u16).to_le_bytes()),
-            units(b"\xfe\xff", |c| (c as u16).to_be_bytes()),
-            units(b"", |c| (c as u16).to_le_bytes()),
-            units(b"", |c| (c as u16).to_be_bytes()),
-            units(b"\xff\xfe\0\0", |c| (c as u32).to_le_bytes()),
-            units(b"\0\0\xfe\xff", |c| (c as u32).to_be_bytes()),
+            encode_sample_text(b"\xff\xfe", |c| (c as u16).to_le_bytes()),
+            encode_sample_text(b"\xfe\xff", |c| (c as u16).to_be_bytes()),
+            encode_sample_text(b"", |c| (c as u16).to_le_bytes()),
+            encode_sample_text(b"", |c| (c as u16).to_be_bytes()),
+            encode_sample_text(b"\xff\xfe\0\0", |c| (c as u32).to_le_bytes()),
+            encode_sample_text(b"\0\0\xfe\xff", |c| (c as u32).to_be_bytes()),
             TEXT.replace('\n', "\r\n").into_bytes(),
             TEXT.replace('\n', "\r").into_bytes(),
             TEXT.replace(' ', "\u{a0}").into_bytes(),

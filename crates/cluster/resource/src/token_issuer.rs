@@ -17,12 +17,13 @@ pub struct TokenIssuer {
     pub keys: Keys,
 }
 
-/// Builds an issuer's document. `jwks` is its published key set (RFC 7517).
+/// Builds the config document that distributes a token issuer to edge nodes. `jwks` is the issuer's
+/// published key set (RFC 7517).
 ///
 /// # Errors
-/// Fails if the issuer could not verify any token.
+/// Fails if the issuer has no name or no usable key.
 pub fn token_issuer(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     issuer: &str,
     jwks: &str,
 ) -> Result<Document, Vec<FieldError>> {
@@ -35,8 +36,17 @@ pub fn token_issuer(
         vec![FieldError { field, text }]
     };
     from_body(body.clone()).map_err(fault)?;
-    let key = DocumentKey::new(DocumentKind::TokenIssuer, of.namespace, of.name);
-    Ok(Document::encode(key, of.generation, Audience::Edge, &body))
+    let key = DocumentKey::new(
+        DocumentKind::TokenIssuer,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    Ok(Document::encode(
+        key,
+        resource_id.generation,
+        Audience::Edge,
+        &body,
+    ))
 }
 
 /// Decodes an issuer.

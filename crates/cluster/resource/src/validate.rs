@@ -18,7 +18,7 @@ const LABEL_BYTES_MAX: usize = 63;
 const LOCAL_PART_BYTES_MAX: usize = 64;
 /// ASCII characters forbidden in domains, in addition to invisible ones. Underscores are allowed
 /// because they are in use.
-const NOT_IN_DOMAINS: idna::AsciiDenyList =
+const FORBIDDEN_DOMAIN_CHARS: idna::AsciiDenyList =
     idna::AsciiDenyList::new(true, "!\"#$%&'()*+,/:;<=>?@[\\]^`{|}~");
 /// Maximum length of a Secret's name, so that it fits in a document key with its namespace
 /// ([`crate::document::KEY_BYTES_MAX`]).
@@ -37,7 +37,7 @@ pub enum DomainError {
     Length {
         /// The input.
         text: String,
-        /// Its length as A-labels.
+        /// The length of the name in bytes, after conversion to A-labels (punycode).
         bytes: usize,
     },
     /// One of the labels is invalid.
@@ -81,7 +81,7 @@ pub fn parse_domain(text: &str) -> Result<String, DomainError> {
 /// Like `parse_domain`, but allows underscores, for names chosen by third parties.
 pub(crate) fn parse_any_domain(text: &str) -> Result<String, DomainError> {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    let ascii = idna::domain_to_ascii_cow(bare.as_bytes(), NOT_IN_DOMAINS)
+    let ascii = idna::domain_to_ascii_cow(bare.as_bytes(), FORBIDDEN_DOMAIN_CHARS)
         .map_err(|_| DomainError::Malformed(text.into()))?;
     if ascii.is_empty() || ascii.len() > DOMAIN_BYTES_MAX {
         return Err(DomainError::Length {
@@ -100,7 +100,8 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, DomainError> {
     if ascii.parse::<IpAddr>().is_ok() {
         return Err(DomainError::IpAddress(text.into()));
     }
-    // Programs interpret partial IPv4 addresses differently.
+    // Reject partial IPv4 addresses such as `192.0.2`, because different programs interpret them
+    // differently.
     if ascii.contains('.') && !ascii.contains(|c: char| c != '.' && !c.is_ascii_digit()) {
         return Err(DomainError::PartialIpAddress(text.into()));
     }
@@ -360,7 +361,8 @@ pub fn parse_quantity(text: &str) -> Result<u64, QuantityError> {
         }
     };
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    // Further digits would be less than one byte even with the largest unit.
+    // Allow at most 18 fractional digits. More would amount to less than one byte even with the
+    // largest unit.
     let scale = u32::try_from(part.len()).map_err(|_| wrong())?;
     if scale > 18 || part.contains('.') {
         return Err(wrong());
@@ -375,7 +377,7 @@ pub fn parse_quantity(text: &str) -> Result<u64, QuantityError> {
 
 /// Parses a quantity and checks that it is between `min` and `max` bytes, inclusive.
 pub(crate) fn parse_bounded_quantity(text: &str, min: u64, max: u64) -> Result<u64, QuantityError> {
-    Ok(bounded(parse_quantity(text)?, min, max)?)
+    Ok(check_bounds(parse_quantity(text)?, min, max)?)
 }
 
 /// The input is not a lowercase DNS label.
@@ -426,7 +428,7 @@ pub struct OutOfBounds<T> {
 }
 
 /// Checks that `value` is between `min` and `max`, inclusive.
-pub(crate) fn bounded<T: PartialOrd>(value: T, min: T, max: T) -> Result<T, OutOfBounds<T>> {
+pub(crate) fn check_bounds<T: PartialOrd>(value: T, min: T, max: T) -> Result<T, OutOfBounds<T>> {
     if value < min || value > max {
         return Err(OutOfBounds { value, min, max });
     }

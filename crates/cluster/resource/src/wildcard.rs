@@ -30,7 +30,7 @@ pub fn apex(declared: &str) -> &str {
     declared.strip_prefix("*.").unwrap_or(declared)
 }
 
-/// Returns the wildcards that cover a domain, nearest first, excluding [`EVERY_DOMAIN`].
+/// Returns the wildcards that cover a domain, most specific first, excluding [`EVERY_DOMAIN`].
 pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
     let mut rest = domain;
     std::iter::from_fn(move || {
@@ -59,7 +59,7 @@ pub(crate) fn covers(declared: &str, domain: &str) -> bool {
     declared == domain || declared == EVERY_DOMAIN || below.is_some_and(is_below)
 }
 
-/// The parts of a domain declaration that affect lookups.
+/// The fields of a tenant's RelayDomain that decide which declaration applies to a mail domain.
 #[derive(Clone, Debug)]
 pub(crate) struct DomainDeclaration {
     /// `shop.example`, `*.shop.example` or `*`.
@@ -71,14 +71,15 @@ pub(crate) struct DomainDeclaration {
     pub outbound: bool,
 }
 
-/// Finds the declaration that applies to a domain. A lookup is linear in the domain's labels,
-/// regardless of how many are declared.
+/// An index of declared domains and wildcards, used to find the declaration that applies to a mail
+/// domain. Lookup time is linear in the domain's labels, regardless of how many domains are
+/// declared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Declarations {
     /// Non-wildcard declarations, by domain.
     exact: HashMap<Arc<str>, DomainDeclaration>,
     /// Wildcard declarations, by parent domain. `*` has the empty key.
-    below: HashMap<Arc<str>, DomainDeclaration>,
+    wildcards: HashMap<Arc<str>, DomainDeclaration>,
 }
 
 impl Declarations {
@@ -88,7 +89,7 @@ impl Declarations {
             domain => domain.strip_prefix("*."),
         };
         match above {
-            Some(above) => self.below.insert(above.into(), declared),
+            Some(above) => self.wildcards.insert(above.into(), declared),
             None => self.exact.insert(declared.domain.clone(), declared),
         };
     }
@@ -109,9 +110,9 @@ impl Declarations {
         self.nearest(domain, |declared| declared.outbound)
     }
 
-    /// All declarations, in no order.
+    /// Returns all declarations, in arbitrary order.
     pub fn all(&self) -> impl Iterator<Item = &DomainDeclaration> {
-        self.exact.values().chain(self.below.values())
+        self.exact.values().chain(self.wildcards.values())
     }
 
     /// Returns the non-wildcard declarations.
@@ -119,16 +120,17 @@ impl Declarations {
         self.exact.values()
     }
 
-    /// The nearest of [`owning_declarations`].
+    /// Returns the declaration that decides which tenant owns `domain`: the most specific existing
+    /// one among [`owning_declarations`].
     pub fn owner(&self, domain: &str) -> Option<&DomainDeclaration> {
-        owning_declarations(domain).find_map(|declared| self.named(&declared))
+        owning_declarations(domain).find_map(|declared| self.by_name(&declared))
     }
 
     /// Returns the declaration with exactly this name.
-    pub fn named(&self, declared: &str) -> Option<&DomainDeclaration> {
+    pub fn by_name(&self, declared: &str) -> Option<&DomainDeclaration> {
         match declared.strip_prefix("*.") {
-            _ if declared == EVERY_DOMAIN => self.below.get(""),
-            Some(above) => self.below.get(above),
+            _ if declared == EVERY_DOMAIN => self.wildcards.get(""),
+            Some(above) => self.wildcards.get(above),
             None => self.exact.get(declared),
         }
     }
@@ -144,14 +146,14 @@ impl Declarations {
         if let Some(own) = own.filter(|own| direction(own)) {
             return Some(own);
         }
-        if self.below.is_empty() {
+        if self.wildcards.is_empty() {
             return None;
         }
         let mut passed = own;
         let mut above = domain;
         while !above.is_empty() {
             above = above.split_once('.').map_or("", |(_, above)| above);
-            let here = [self.below.get(above), self.exact.get(above)];
+            let here = [self.wildcards.get(above), self.exact.get(above)];
             for (declared, is_wildcard) in here.into_iter().zip([true, false]) {
                 let Some(declared) = declared else { continue };
                 if passed.is_some_and(|passed| passed.tenant != declared.tenant) {
@@ -171,7 +173,8 @@ impl Declarations {
 mod tests {
     use super::*;
 
-    /// Declarations as (domain, tenant, directions: `i`, `o` or both).
+    /// Builds `Declarations` from (domain, tenant, directions) tuples. Directions contains `i` for
+    /// inbound and `o` for outbound.
     fn declared(all: &[(&str, &str, &str)]) -> Declarations {
         let mut declarations = Declarations::default();
         for (domain, tenant, direction) in all {
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_are_whole_labels_in_front() {
+    fn wildcard_must_be_the_whole_first_label() {
         assert_eq!(
             parse_declared("*.Bücher.example").as_deref(),
             Ok("*.xn--bcher-kva.example")

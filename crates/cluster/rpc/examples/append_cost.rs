@@ -15,7 +15,7 @@ use futures::StreamExt;
 use proto::Ulid;
 use proto::v1::AppendOutcome;
 use rpc::{AppendResult, Role};
-use support::{Pki, ScriptAction, led_by, listen, message, start_on};
+use support::{Pki, ScriptAction, listen, message, single_shard_topology, start_on};
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
@@ -24,17 +24,18 @@ async fn main() {
         .map(|a| a.parse::<usize>().expect("a number"));
     let messages = arguments.next().unwrap_or(200_000);
     let in_flight = arguments.next().unwrap_or(1_024);
-    let octets = arguments.next().unwrap_or(10 * 1024);
+    let body_bytes = arguments.next().unwrap_or(10 * 1024);
 
     let pki = Pki::new("bench");
     let (listener, address) = listen().await;
     let script = |_: Ulid, _| ScriptAction::Append(AppendOutcome::Created);
-    // 32 responses per frame, like a node that commits in batches.
+    // The fake queue node sends 32 responses per gRPC message, like a real node that commits in
+    // batches.
     let node = start_on(
         listener,
         address,
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         script,
     );
     let client = pki.client(Role::Edge, &[&node.address], Duration::from_secs(60));
@@ -43,7 +44,7 @@ async fn main() {
         .await
         .expect("the node tells its topology");
 
-    let body = Bytes::from(vec![b'x'; octets]);
+    let body = Bytes::from(vec![b'x'; body_bytes]);
     let run = |count: usize| {
         let (client, body) = (&client, &body);
         futures::stream::iter(0..count as u128)
@@ -56,7 +57,7 @@ async fn main() {
     run(messages).await;
     let (cpu, wall) = (cpu_seconds() - cpu, wall.elapsed().as_secs_f64());
     println!(
-        "{messages} x {octets} octets, {in_flight} in flight: {:.1} us CPU a message (both ends), {:.0} a second",
+        "{messages} x {body_bytes} octets, {in_flight} in flight: {:.1} us CPU a message (both ends), {:.0} a second",
         cpu * 1e6 / messages as f64,
         messages as f64 / wall,
     );

@@ -13,13 +13,13 @@ pub use keys::Role;
 /// A permission that an RPC requires of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Append mail.
+    /// Add messages to the queue.
     Append,
-    /// Open lease sessions and take items.
+    /// Open lease sessions and lease queue items for delivery.
     Lease,
-    /// Report results.
+    /// Report delivery results to the queue.
     Settle,
-    /// Read a body.
+    /// Read the body of a queued message for delivery.
     Fetch,
     /// Exchange Raft messages and peer introductions.
     Peer,
@@ -33,7 +33,8 @@ pub enum Permission {
     ReadContent,
     /// Read events and reports, within the [`tenant_scope`].
     History,
-    /// Read and write records, within the [`tenant_scope`].
+    /// Read and write key-value records, such as suppressions and webhook cursors, within the
+    /// [`tenant_scope`].
     Records,
     /// List the resources of the [`tenant_scope`], without secrets.
     TenantResources,
@@ -46,7 +47,7 @@ pub enum Permission {
 }
 
 /// Whether `role` has the permission. Each role has only the permissions its work needs.
-pub fn allowed(role: Role, permission: Permission) -> bool {
+pub fn role_has_permission(role: Role, permission: Permission) -> bool {
     match permission {
         Permission::WatchTopology => true,
         Permission::WatchConfig => role != Role::Tenant,
@@ -99,7 +100,7 @@ pub enum IdentityError {
     NameInUri {
         /// The whole URI.
         uri: String,
-        /// What is wrong with the name.
+        /// The reason the name is invalid.
         error: Box<IdentityError>,
     },
 }
@@ -182,8 +183,9 @@ pub fn tenant_scope<T>(request: &Request<T>) -> Option<String> {
     }
 }
 
-/// A call that is limited to a tenant has at most the rights of that tenant's certificate.
-fn check_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), Status> {
+/// Checks that a request limited to one tenant names a single valid tenant and needs no more
+/// permission than that tenant's certificate has.
+fn check_tenant_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), Status> {
     let Some(tenant) = tenant_scope(request) else {
         return Ok(());
     };
@@ -192,7 +194,7 @@ fn check_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), St
     let same = named
         .iter()
         .all(|name| name.as_encoded_bytes() == tenant.as_bytes());
-    match same && allowed(Role::Tenant, permission) {
+    match same && role_has_permission(Role::Tenant, permission) {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
             "this call is limited to the mail, history and suppression list of tenant {tenant}; ask an administrator for anything else"
@@ -208,14 +210,14 @@ pub fn require<T>(request: &Request<T>, permission: Permission) -> Result<Identi
             "this connection carries no certificate; nodes speak mutual TLS with a certificate of the cluster",
         ));
     };
-    check_scope(request, permission)?;
+    check_tenant_scope(request, permission)?;
     let Identity { role, .. } = peer.identity;
-    if allowed(role, permission) {
+    if role_has_permission(role, permission) {
         return Ok(peer.identity.clone());
     }
-    let who: Vec<&str> = Role::ALL
+    let permitted_roles: Vec<&str> = Role::ALL
         .into_iter()
-        .filter(|role| allowed(*role, permission))
+        .filter(|role| role_has_permission(*role, permission))
         .map(Role::as_str)
         .collect();
     Err(Status::permission_denied(format!(
@@ -223,8 +225,8 @@ pub fn require<T>(request: &Request<T>, permission: Permission) -> Result<Identi
          certificate (postroad pki issue --role {})",
         peer.identity,
         peer.address,
-        who.join(" or "),
-        who.first().unwrap_or(&"admin"),
+        permitted_roles.join(" or "),
+        permitted_roles.first().unwrap_or(&"admin"),
     )))
 }
 
@@ -311,7 +313,7 @@ mod tests {
                 Records,
             ] {
                 assert_eq!(
-                    allowed(role, permission),
+                    role_has_permission(role, permission),
                     rights.contains(&permission),
                     "{role} {permission:?}"
                 );

@@ -9,8 +9,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 /// Listen backlog, large enough for a burst of connections.
 const BACKLOG: i32 = 1024;
 
-/// The errors of a kernel without IPv6, and of a sandbox that forbids it.
-const NO_IPV6: [Errno; 5] = [
+/// The errors returned when the kernel has no IPv6 support or a sandbox forbids it.
+const IPV6_UNAVAILABLE_ERRNOS: [Errno; 5] = [
     Errno::AFNOSUPPORT,
     Errno::PROTONOSUPPORT,
     Errno::ADDRNOTAVAIL,
@@ -27,7 +27,7 @@ const NO_IPV6: [Errno; 5] = [
 /// # Errors
 /// The address is in use, is not local, or needs a privilege.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    with_fallback(address, bind_exactly)
+    bind_with_ipv4_fallback(address, bind_exactly)
 }
 
 /// Turns an IPv4-mapped address into IPv4 and leaves any other unchanged.
@@ -37,14 +37,14 @@ pub fn canonical(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// Omits IPv4 addresses already served by `[::]` on the same port. The kernel refuses to bind both.
-pub fn without_covered(addresses: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+pub fn skip_redundant_ipv4_addresses(addresses: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
     addresses.iter().copied().filter(move |address| {
         let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
         address.is_ipv6() || address.port() == 0 || !addresses.contains(&wildcard)
     })
 }
 
-fn with_fallback(
+fn bind_with_ipv4_fallback(
     address: SocketAddr,
     bind: impl Fn(SocketAddr) -> io::Result<TcpListener>,
 ) -> io::Result<TcpListener> {
@@ -59,7 +59,7 @@ fn with_fallback(
 }
 
 fn lacks_ipv6(error: &io::Error) -> bool {
-    Errno::from_io_error(error).is_some_and(|errno| NO_IPV6.contains(&errno))
+    Errno::from_io_error(error).is_some_and(|errno| IPV6_UNAVAILABLE_ERRNOS.contains(&errno))
 }
 
 fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
@@ -84,13 +84,13 @@ mod tests {
 
     use super::*;
 
-    fn at(text: &str) -> SocketAddr {
+    fn socket_addr(text: &str) -> SocketAddr {
         text.parse().unwrap()
     }
 
     #[test]
     fn wildcard_listener_is_nonblocking_and_dual_stack() {
-        let listener = bind(at("[::]:0")).unwrap();
+        let listener = bind(socket_addr("[::]:0")).unwrap();
         assert_eq!(
             listener.accept().unwrap_err().kind(),
             io::ErrorKind::WouldBlock
@@ -100,14 +100,18 @@ mod tests {
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         let (_, peer) = listener.accept().unwrap();
         assert_eq!(canonical(peer), client.local_addr().unwrap());
-        assert_eq!(canonical(at("[fe80::1%2]:25")), at("[fe80::1%2]:25"));
+        assert_eq!(
+            canonical(socket_addr("[fe80::1%2]:25")),
+            socket_addr("[fe80::1%2]:25")
+        );
     }
 
-    /// IPv6 can only be disabled at boot, so the error is injected.
+    /// Checks the fallback to IPv4. IPv6 can only be disabled at boot, so the test injects the bind
+    /// error.
     #[test]
     fn only_the_wildcard_falls_back_and_only_without_ipv6() {
         let ipv6_fails = |text: &str, errno: Errno| {
-            with_fallback(at(text), |address| match address {
+            bind_with_ipv4_fallback(socket_addr(text), |address| match address {
                 SocketAddr::V4(_) => bind_exactly(address),
                 SocketAddr::V6(_) => Err(errno.into()),
             })
@@ -127,7 +131,10 @@ mod tests {
             "0.0.0.0:0",
             "[::]:0",
         ]
-        .map(at);
-        assert_eq!(without_covered(&given).collect::<Vec<_>>(), &given[1..]);
+        .map(socket_addr);
+        assert_eq!(
+            skip_redundant_ipv4_addresses(&given).collect::<Vec<_>>(),
+            &given[1..]
+        );
     }
 }

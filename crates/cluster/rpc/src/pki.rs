@@ -22,18 +22,19 @@ use crate::identity::{Identity, IdentityError, Role, check_name};
 pub const CA_CERTIFICATE: &str = "ca.crt";
 /// File name of the CA's private key, which stays where `init` wrote it.
 pub const CA_KEY: &str = "ca.key";
-/// A node's certificate.
+/// File name of a node's certificate.
 pub const NODE_CERTIFICATE: &str = "tls.crt";
-/// A node's key.
+/// File name of a node's private key.
 pub const NODE_KEY: &str = "tls.key";
 /// Prefix of the first line of `ca.crt` for an external CA, whose certificate names no cluster. The
 /// cluster name follows. PEM parsers skip this line (RFC 7468 section 5.2).
 pub const CLUSTER_LINE: &str = "# spiffe://";
 
-/// A CA lives as long as a cluster; replacing it is a migration.
+/// Validity period of the CA certificate: ten years. The CA should last as long as the cluster,
+/// because replacing it requires a migration.
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// Short enough that rotation is exercised regularly, long enough for a machine without the
-/// Kubernetes operator.
+/// Validity period of a node certificate: one year. Short enough that rotation is exercised
+/// regularly, long enough for a machine without the Kubernetes operator.
 const NODE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Certificates are backdated by this much to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
@@ -73,7 +74,7 @@ pub enum PkiError {
     BadCa {
         /// The file.
         path: PathBuf,
-        /// What is wrong with the file.
+        /// A description of the problem with the file.
         problem: String,
     },
     /// Certificate generation failed. No input should cause this.
@@ -131,7 +132,7 @@ pub fn make_ca(
         .push(DnType::CommonName, format!("Postroad CA of {cluster}"));
     // `issue` reads the cluster name from here, so the user need not repeat it.
     params.subject_alt_names = vec![SanType::URI(cluster_uri(cluster).try_into()?)];
-    valid_for(&mut params, validity, now);
+    set_validity(&mut params, validity, now);
     let certificate = params.self_signed(&key)?.pem();
     let key = key.serialize_pem();
     Ok(CertificateAndKey { certificate, key })
@@ -170,7 +171,7 @@ pub(crate) fn issue_until(
 ) -> Result<Identity, PkiError> {
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
     let certificate = read(&ca_path)?;
-    cluster_of(&certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
+    cluster_name_from_ca(&certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
     let ca = CertificateAndKey {
         certificate,
         key: read(&ca_key_path)?,
@@ -183,14 +184,14 @@ pub(crate) fn issue_until(
     let (identity, node) = make_leaf_in(&ca, ca_dir, role, name, now, validity)?;
     refuse_existing(&[&cert_path, &key_path])?;
     // The output may be the CA's own directory. An identical `ca.crt` is not a conflict.
-    let trust_is_there = fs::read_to_string(&trust).is_ok_and(|found| found == ca.certificate);
-    if !trust_is_there {
+    let ca_file_matches = fs::read_to_string(&trust).is_ok_and(|found| found == ca.certificate);
+    if !ca_file_matches {
         refuse_existing(&[&trust])?;
     }
     create_dir(out)?;
     write_new(&key_path, &node.key, 0o600)?;
     write_new(&cert_path, &node.certificate, 0o600)?;
-    if !trust_is_there {
+    if !ca_file_matches {
         write_new(&trust, &ca.certificate, 0o600)?;
     }
     Ok(identity)
@@ -217,8 +218,8 @@ fn make_leaf_in(
     validity: Duration,
 ) -> Result<(Identity, CertificateAndKey), PkiError> {
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
-    let cluster =
-        cluster_of(&ca.certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
+    let cluster = cluster_name_from_ca(&ca.certificate)
+        .map_err(|error| bad_ca(&ca_path, error.to_string()))?;
     let identity = Identity::new(&cluster, role, name)?;
     if role == Role::Queue && !name.parse::<u32>().is_ok_and(|node| node > 0) {
         return Err(PkiError::QueueName {
@@ -248,7 +249,7 @@ fn make_leaf_in(
         .push(DnType::CommonName, format!("{role} {name}"));
     params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
     params.use_authority_key_identifier_extension = true;
-    valid_for(&mut params, validity, now);
+    set_validity(&mut params, validity, now);
     let certificate = params.signed_by(&key, &issuer)?.pem();
     let key = key.serialize_pem();
     Ok((identity, CertificateAndKey { certificate, key }))
@@ -265,8 +266,9 @@ fn cluster_uri(cluster: &str) -> String {
     format!("spiffe://{cluster}")
 }
 
-/// The cluster's name from [`CLUSTER_LINE`], or else from the CA's own URI.
-pub fn cluster_of(ca_pem: &str) -> Result<String, ClusterNameError> {
+/// Returns the cluster name from the PEM file's [`CLUSTER_LINE`] comment, or else from the CA
+/// certificate's SPIFFE URI.
+pub fn cluster_name_from_ca(ca_pem: &str) -> Result<String, ClusterNameError> {
     let der = first_certificate(ca_pem)?;
     if let Some(rest) = ca_pem.strip_prefix(CLUSTER_LINE) {
         return Ok(rest.lines().next().unwrap_or_default().trim().to_owned());
@@ -283,7 +285,7 @@ fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, KeyError> {
     Ok(CertificateDer::from(found.swap_remove(0).der))
 }
 
-fn valid_for(params: &mut CertificateParams, validity: Duration, now: SystemTime) {
+fn set_validity(params: &mut CertificateParams, validity: Duration, now: SystemTime) {
     params.not_before = (now - CLOCK_SKEW_ALLOWANCE).into();
     params.not_after = (now + validity).into();
 }

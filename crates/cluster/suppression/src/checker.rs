@@ -12,23 +12,26 @@ use rpc::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
 use rpc::{CallError, QueueClient};
 
 use crate::entry::{Entry, PREFIX, domain_pattern, key, normalize_address};
-use crate::mirror::{Mirror, Presence};
+use crate::key_cache::{KeyCache, Presence};
 
-/// How long mail waits for the queue's answer before it is deferred. It must outlast a failover: a
-/// call to a dead machine takes five seconds to fail, and only then is the new leader asked.
+/// How long mail waits for the queue to confirm a suppression before it is deferred. Must outlast a
+/// failover: a call to a dead machine takes five seconds to fail, and only then is the new leader
+/// queried.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay before restarting a watch, to avoid flooding a leader that ends each watch immediately.
+/// Delay before restarting a watch on the suppression keys, to avoid flooding a leader that ends
+/// each watch immediately.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a rejected watch. Only an administrator can fix the rejection.
 const REJECTED_WATCH_DELAY: Duration = Duration::from_secs(30);
 
 /// A possibly suppressed recipient that must be confirmed with the queue.
-pub struct Lookup {
-    /// The key of the address, that of its domain, or both.
+pub struct PendingLookup {
+    /// The suppression list keys to look up: the recipient's address, its domain, or both.
     candidates: Vec<Candidate>,
 }
 
-/// A key that may have an entry.
+/// A suppression list key that the local cache cannot rule out, so it must be looked up in the
+/// queue.
 struct Candidate {
     shard: u32,
     key: Bytes,
@@ -36,8 +39,8 @@ struct Candidate {
     is_domain: bool,
 }
 
-/// `(shard, hash)` of each lookup that found no entry. Used to detect entries that are added
-/// while the message waits.
+/// The `(shard, key hash)` of each suppression key that was absent from the local cache. Used to
+/// detect recipients that are suppressed while their message waits to be sent.
 #[derive(Default, Debug)]
 pub struct ScreenedKeys(Vec<(u32, u32)>);
 
@@ -52,11 +55,12 @@ pub enum Status {
     Unknown,
 }
 
-/// The entry of each key for which the queue answered.
-type Answers = HashMap<Bytes, Option<Entry>>;
+/// Suppression lookup results by key: the entry, or `None` if there is none. A key is missing if
+/// the queue did not respond.
+type LookupResults = HashMap<Bytes, Option<Entry>>;
 
-impl Lookup {
-    fn status(&self, answers: &Answers) -> Status {
+impl PendingLookup {
+    fn status(&self, answers: &LookupResults) -> Status {
         let mut status = Status::Clear;
         for candidate in &self.candidates {
             match answers.get(&candidate.key) {
@@ -77,12 +81,12 @@ pub struct Checker {
     records: RecordsClient,
     /// Randomly keyed, so that an attacker cannot choose colliding addresses.
     hasher: RandomState,
-    mirrors: Mutex<BTreeMap<u32, Mirror>>,
+    mirrors: Mutex<BTreeMap<u32, KeyCache>>,
 }
 
 impl Checker {
-    /// A checker that asks the queue about every recipient until [`Checker::follow`] has loaded the
-    /// keys.
+    /// Creates a checker. It queries the queue for every recipient until [`Checker::sync_keys`] has
+    /// loaded the local key cache.
     pub fn new(queue: QueueClient) -> Checker {
         Checker {
             records: queue.records(),
@@ -94,7 +98,7 @@ impl Checker {
 
     /// Checks a recipient against the in-memory keys. Returns `None` if it is not suppressed, or
     /// else a lookup to confirm.
-    pub fn screen(&self, tenant: &str, address: &str) -> Option<Lookup> {
+    pub fn screen(&self, tenant: &str, address: &str) -> Option<PendingLookup> {
         self.screen_into(tenant, address, &mut ScreenedKeys::default())
     }
 
@@ -104,15 +108,15 @@ impl Checker {
         tenant: &str,
         address: &str,
         unlisted: &mut ScreenedKeys,
-    ) -> Option<Lookup> {
+    ) -> Option<PendingLookup> {
         if !self.records.available() {
             return None;
         }
         let address = normalize_address(address).ok()?;
         let own = (key(tenant, &address), false);
-        let of_domain = domain_pattern(&address).map(|domain| (key(tenant, &domain), true));
+        let domain_key = domain_pattern(&address).map(|domain| (key(tenant, &domain), true));
         let mut candidates = Vec::new();
-        for (key, is_domain) in std::iter::once(own).chain(of_domain) {
+        for (key, is_domain) in std::iter::once(own).chain(domain_key) {
             let (shard, hash) = (self.records.known_shard_for(&key), self.hash(&key));
             let (presence, is_listed) = self.with_mirror(shard, |mirror| {
                 (mirror.presence(hash), mirror.contains(hash))
@@ -129,10 +133,11 @@ impl Checker {
                 });
             }
         }
-        (!candidates.is_empty()).then_some(Lookup { candidates })
+        (!candidates.is_empty()).then_some(PendingLookup { candidates })
     }
 
-    /// Whether one of the recipients may have been added to the list since it was screened.
+    /// Returns whether any key in `unlisted`, which was absent when first checked, may since have
+    /// been added to the suppression list.
     pub fn is_listed_since(&self, unlisted: &ScreenedKeys) -> bool {
         let mut keys = unlisted.0.iter();
         keys.any(|&(shard, hash)| self.with_mirror(shard, |mirror| mirror.contains(hash)))
@@ -140,7 +145,7 @@ impl Checker {
 
     /// Confirms lookups with the queue, using one call per shard. Results are in the order of
     /// `lookups`.
-    pub async fn confirm(&self, lookups: &[Lookup]) -> Vec<Status> {
+    pub async fn confirm(&self, lookups: &[PendingLookup]) -> Vec<Status> {
         let mut by_shard: BTreeMap<u32, BTreeSet<Bytes>> = BTreeMap::new();
         for candidate in lookups.iter().flat_map(|lookup| &lookup.candidates) {
             let keys = by_shard.entry(candidate.shard).or_default();
@@ -154,7 +159,7 @@ impl Checker {
             ));
         }
         let results = join_all(calls).await;
-        let mut answers = Answers::new();
+        let mut answers = LookupResults::new();
         for (keys, result) in by_shard.into_values().zip(results) {
             let Ok(Ok(found)) = result else { continue };
             for (key, record) in keys.into_iter().zip(found) {
@@ -167,28 +172,28 @@ impl Checker {
 
     /// Keeps the local copy of the keys up to date until the future is dropped. Waits until the
     /// storage format supports records.
-    pub async fn follow(&self) {
+    pub async fn sync_keys(&self) {
         let mut topology = self.queue.topology();
         let shards = topology
             .wait_for(|view| view.shards() > 0 && view.state_machine() >= RECORDS_SINCE)
             .await
             .map_or(0, |view| view.shards());
-        join_all((0..shards).map(|shard| self.follow_shard(shard))).await;
+        join_all((0..shards).map(|shard| self.sync_shard(shard))).await;
     }
 
-    async fn follow_shard(&self, shard: u32) {
+    async fn sync_shard(&self, shard: u32) {
         loop {
             let error = match self.records.watch_keys(shard, Bytes::from(PREFIX)).await {
                 Ok(watch) => self.read_watch(shard, watch).await,
-                Err(error @ CallError::GaveUp { .. }) => error,
+                Err(error @ CallError::TimedOut { .. }) => error,
                 Err(error) => {
                     tracing::warn!(shard, %error, "cannot watch the suppression list; the queue is asked about each recipient");
-                    self.with_mirror(shard, Mirror::begin_load);
+                    self.with_mirror(shard, KeyCache::begin_load);
                     tokio::time::sleep(REJECTED_WATCH_DELAY).await;
                     continue;
                 }
             };
-            self.with_mirror(shard, Mirror::disconnect);
+            self.with_mirror(shard, KeyCache::disconnect);
             tracing::debug!(shard, %error, "restarting the watch on the suppression list");
             tokio::time::sleep(WATCH_RESTART_DELAY).await;
         }
@@ -196,7 +201,7 @@ impl Checker {
 
     /// Applies key changes until the watch ends, and returns the error that ended it.
     async fn read_watch(&self, shard: u32, mut watch: KeyWatch) -> CallError {
-        self.with_mirror(shard, Mirror::begin_load);
+        self.with_mirror(shard, KeyCache::begin_load);
         loop {
             let changes = match watch.next().await {
                 Ok(changes) => changes,
@@ -214,7 +219,7 @@ impl Checker {
         self.hasher.hash_one(key) as u32
     }
 
-    fn with_mirror<T>(&self, shard: u32, action: impl FnOnce(&mut Mirror) -> T) -> T {
+    fn with_mirror<T>(&self, shard: u32, action: impl FnOnce(&mut KeyCache) -> T) -> T {
         let mut mirrors = self.mirrors.lock();
         action(mirrors.entry(shard).or_default())
     }
@@ -234,7 +239,7 @@ mod tests {
             is_domain,
         };
         let (own, domain) = ("bob@a.example", "*@a.example");
-        let lookup = Lookup {
+        let lookup = PendingLookup {
             candidates: vec![candidate(own, false), candidate(domain, true)],
         };
         let entry = |address: &str, actor: &str| Entry {
@@ -242,7 +247,8 @@ mod tests {
             actor: actor.into(),
             ..Entry::default()
         };
-        // Each answer is an address, and the actor of its entry.
+        // Each simulated queue response is an address and, if it has a suppression entry, that
+        // entry's actor.
         let status = |answers: &[(&str, Option<&str>)]| {
             let answers = answers.iter().map(|&(address, actor)| {
                 (key("shop", address), actor.map(|by| entry(address, by)))

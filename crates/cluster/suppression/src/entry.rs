@@ -15,14 +15,15 @@ pub const DAY_MS: u64 = 86_400_000;
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Maximum bytes in a tenant name, the same as the longest Kubernetes name.
 const TENANT_BYTES_MAX: usize = 253;
-/// The keys of all entries start with this.
+/// The prefix of the record keys of all suppression entries.
 pub(crate) const PREFIX: &str = "suppression/";
-/// The actor of automatic entries.
+/// The `actor` value of suppression entries that were created automatically from bounces and
+/// complaints.
 pub const RULE_ACTOR: &str = "rule";
 /// An entry whose address starts with this covers every address at the domain that follows.
 const ANY_LOCAL_PART: &str = "*@";
 
-/// Why an address is suppressed. The numbers are stored.
+/// Why an address is suppressed. The discriminants are persisted and must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Cause {
     /// The address was added manually.
@@ -69,7 +70,8 @@ pub struct Entry {
     pub event: Option<EventId>,
     /// The person who added the entry, or `rule` for automatic entries.
     pub actor: String,
-    /// The person's comment, or the host's reply.
+    /// The comment of the person who added the entry, or the receiving server's reply for an
+    /// automatic entry.
     pub note: String,
     /// Creation time, in ms since the Unix epoch.
     pub created_ms: Option<u64>,
@@ -77,7 +79,7 @@ pub struct Entry {
     pub expires_ms: Option<u64>,
 }
 
-/// The value of an entry's record.
+/// The protobuf encoding of a suppression entry, stored as the value of its key-value record.
 #[derive(Clone, PartialEq, Message)]
 struct StoredEntry {
     #[prost(uint32, tag = "1")]
@@ -187,20 +189,22 @@ pub(crate) fn key(tenant: &str, address: &str) -> Bytes {
     key.into()
 }
 
-/// `*@DOMAIN` for a normalized address; `None` if the address has that form already.
+/// Returns the whole-domain pattern `*@DOMAIN` for a normalized address, or `None` if the address
+/// already has that form.
 pub(crate) fn domain_pattern(address: &str) -> Option<String> {
     let (_, domain) = address.rsplit_once('@')?;
     (!address.starts_with(ANY_LOCAL_PART)).then(|| [ANY_LOCAL_PART, domain].concat())
 }
 
-/// The address of an automatic entry for this recipient. `*@DOMAIN` is a valid recipient, but gets
-/// no entry: one bounce or complaint must not suppress a whole domain.
+/// Returns the normalized address under which a recipient may be suppressed automatically. Returns
+/// `None` for an invalid address and for the literal recipient `*@DOMAIN`, because one bounce or
+/// complaint must not suppress a whole domain.
 pub fn automatic_address(recipient: &str) -> Option<String> {
     let address = normalize_address(recipient).ok()?;
     (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
 
-/// An address or tenant that an entry cannot have.
+/// An invalid address or tenant name for a suppression entry.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The text is not exactly one valid address.
@@ -226,7 +230,8 @@ pub fn normalize_address(text: &str) -> Result<String, EntryError> {
         c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{feff}')
     });
     let bare = match text.strip_suffix('>').and_then(|rest| rest.split_once('<')) {
-        // Another address before the brackets would be lost.
+        // Do not strip the display name if it contains a different address, which would be silently
+        // lost.
         Some((name, inner)) if !name.contains('@') || name.trim() == inner => inner.trim(),
         _ => text,
     };

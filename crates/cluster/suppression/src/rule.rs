@@ -15,7 +15,8 @@ const REJECTION_GAP_MIN_MS: u64 = 20 * 3_600_000;
 /// How long a first rejection is remembered, in ms. Long enough for monthly mail.
 pub(crate) const REJECTION_TTL_MS: u64 = 35 * DAY_MS;
 
-/// The stored record of an address's first rejection.
+/// The stored record of the first unknown-recipient rejection of an address. A second rejection on
+/// a later day suppresses the address.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct FirstRejection {
     #[prost(uint64, tag = "1")]
@@ -33,7 +34,7 @@ impl FirstRejection {
     }
 }
 
-/// The action to take for an event.
+/// How a bounce or complaint event changes the suppression list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Decision {
     Ignore,
@@ -44,15 +45,16 @@ pub(crate) enum Decision {
 /// Whether rejections of this recipient may lead to automatic suppression. Inbound domains are
 /// excluded: anyone can cause rejections there and could block an address before its mailbox
 /// exists. Redirected recipients are excluded because the rejection concerns another address.
-pub fn rule_covers(catalog: &Catalog, recipient: &str) -> bool {
+pub fn may_auto_suppress(catalog: &Catalog, recipient: &str) -> bool {
     Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
         catalog.inbound(mailbox.destination().as_str()).is_none()
             && catalog.recipient_disposition(&mailbox) == RecipientDisposition::Open
     })
 }
 
-/// Returns the entry that an event would create, or `None` if the event does not qualify.
-pub(crate) fn candidate(event: &Event, settings: SuppressionSettings) -> Option<Entry> {
+/// Returns the suppression entry that a bounce or complaint event would create, or `None` if the
+/// event does not qualify.
+pub(crate) fn candidate_entry(event: &Event, settings: SuppressionSettings) -> Option<Entry> {
     if !settings.automatic {
         return None;
     }
@@ -120,7 +122,8 @@ pub(crate) fn decide(
     };
     let is_other_day = event.time_ms / DAY_MS != first.time_ms / DAY_MS
         && event.time_ms.abs_diff(first.time_ms) >= REJECTION_GAP_MIN_MS;
-    // The same DSN may arrive again a day later.
+    // Require a different message, because the DSN for the same message may arrive again a day
+    // later.
     if is_other_day && FirstRejection::from_event(event).message != first.message {
         Decision::Suppress
     } else {
@@ -135,7 +138,7 @@ mod tests {
     use super::Decision::{Ignore, RecordRejection, Suppress};
     use super::*;
 
-    const ON: SuppressionSettings = SuppressionSettings {
+    const AUTOMATIC_SUPPRESSION: SuppressionSettings = SuppressionSettings {
         automatic: true,
         days: 30,
     };
@@ -161,7 +164,7 @@ mod tests {
         }
     }
 
-    fn report(kind: Kind, status: &str) -> Event {
+    fn feedback_event(kind: Kind, status: &str) -> Event {
         let reason = (status == "5.1.1").then_some(Reason::UnknownRecipient);
         let detail = Detail::Feedback(Feedback {
             status: status.into(),
@@ -177,7 +180,7 @@ mod tests {
 
     fn outcome(event: &Event, existing: Option<&Entry>, first_hour: Option<u64>) -> Decision {
         let first = first_hour.map(|hour| FirstRejection::from_event(&bounce(hour)));
-        candidate(event, ON).map_or(Ignore, |entry| {
+        candidate_entry(event, AUTOMATIC_SUPPRESSION).map_or(Ignore, |entry| {
             decide(event, &entry, existing, first.as_ref())
         })
     }
@@ -201,14 +204,16 @@ mod tests {
             );
         }
         assert_eq!(
-            candidate(&bounce(24), ON).unwrap().expires_ms,
+            candidate_entry(&bounce(24), AUTOMATIC_SUPPRESSION)
+                .unwrap()
+                .expires_ms,
             Some(31 * DAY_MS)
         );
     }
 
     #[test]
     fn a_late_bounce_counts_once_for_each_message() {
-        let mut late = report(Kind::LateBounce, "5.1.1");
+        let mut late = feedback_event(Kind::LateBounce, "5.1.1");
         assert_eq!(outcome(&late, None, Some(1)), Suppress);
         late.message = bounce(1).message;
         assert_eq!(outcome(&late, None, Some(1)), Ignore);
@@ -233,17 +238,21 @@ mod tests {
                 kind: Kind::Deferred,
                 ..bounce(48)
             },
-            report(Kind::LateBounce, "5.2.2"),
-            report(Kind::Complained, "not-spam"),
+            feedback_event(Kind::LateBounce, "5.2.2"),
+            feedback_event(Kind::Complained, "not-spam"),
         ] {
-            assert_eq!(candidate(&event, ON), None, "{event:?}");
+            assert_eq!(
+                candidate_entry(&event, AUTOMATIC_SUPPRESSION),
+                None,
+                "{event:?}"
+            );
         }
         assert_eq!(
-            candidate(
+            candidate_entry(
                 &bounce(1),
                 SuppressionSettings {
                     automatic: false,
-                    ..ON
+                    ..AUTOMATIC_SUPPRESSION
                 }
             ),
             None
@@ -252,7 +261,7 @@ mod tests {
 
     #[test]
     fn a_complaint_suppresses_at_once_and_no_entry_is_shortened() {
-        let complaint = report(Kind::Complained, "abuse");
+        let complaint = feedback_event(Kind::Complained, "abuse");
         assert_eq!(outcome(&complaint, None, None), Suppress);
         assert_eq!(outcome(&complaint, Some(&Entry::default()), None), Ignore);
         for (expires_ms, expected) in [
@@ -273,7 +282,7 @@ mod tests {
         for recipient in ["*@else.example", "\"*\"@else.example"] {
             let complaint = Event {
                 recipient: recipient.into(),
-                ..report(Kind::Complained, "abuse")
+                ..feedback_event(Kind::Complained, "abuse")
             };
             assert_eq!(outcome(&complaint, None, None), Ignore);
         }

@@ -23,17 +23,17 @@ const PAGE_RECORDS: u32 = 2_000;
 const SHARD_CONCURRENCY: usize = 4;
 
 /// The suppression lists of all tenants. Tenants and addresses must be normalized.
-pub struct Table {
+pub struct SuppressionTable {
     records: RecordsClient,
     shards: Vec<u32>,
 }
 
-impl Table {
+impl SuppressionTable {
     /// Opens the table, waiting until the queue's shards are known.
-    pub async fn open(queue: &QueueClient) -> Result<Table, CallError> {
+    pub async fn open(queue: &QueueClient) -> Result<SuppressionTable, CallError> {
         let records = queue.records();
         let shards = records.shards().await?;
-        Ok(Table { records, shards })
+        Ok(SuppressionTable { records, shards })
     }
 
     /// Returns the entry that suppresses an address: its own, or else its domain's.
@@ -211,14 +211,14 @@ fn batch_length(entries: &[&Entry]) -> usize {
 }
 
 /// Applies the automatic suppression rule to a bounce, late bounce or complaint. The event must
-/// have its ID and time set. Idempotent. For a bounce, check [`rule_covers`](crate::rule_covers)
-/// first.
+/// have its ID and time set. Idempotent. For a bounce, check
+/// [`may_auto_suppress`](crate::may_auto_suppress) first.
 pub async fn record_feedback(
     queue: &QueueClient,
     event: &Event,
     settings: SuppressionSettings,
 ) -> Result<(), CallError> {
-    let Some(entry) = rule::candidate(event, settings) else {
+    let Some(entry) = rule::candidate_entry(event, settings) else {
         return Ok(());
     };
     let records = queue.records();
@@ -288,7 +288,8 @@ mod tests {
             let addresses: String = entries.into_iter().map(|entry| entry.address).collect();
             (addresses, more)
         };
-        // The second shard may also have `d`.
+        // The second shard's page is full and that shard may also have `d`, so the merged page must
+        // end at `c`.
         assert_eq!(merged(2), ("abc".to_owned(), true));
         assert_eq!(merged(3), ("abcef".to_owned(), false));
     }

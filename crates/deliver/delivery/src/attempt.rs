@@ -1,5 +1,5 @@
-//! Converts between queue and SMTP types for one attempt: a handout to a transaction, and an
-//! outcome to per-recipient results.
+//! Converts between queue and SMTP types for one delivery attempt: a leased item to an SMTP
+//! transaction, and the transaction's outcome to per-recipient results.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -17,7 +17,7 @@ use crate::connect::tls;
 use crate::content::signature::Signature;
 use crate::intake::restrictions::{self, Redirect};
 use crate::outcome::reason;
-use crate::route::{Hop, NoRoute};
+use crate::route::{Hop, RouteError};
 
 /// Maximum bytes of reply text sent to the queue (`log.proto`).
 pub(crate) const TEXT_BYTES_MAX: usize = 512;
@@ -27,20 +27,22 @@ pub(crate) const TEXT_BYTES_MAX: usize = 512;
 pub(crate) struct DeliveryItem {
     pub(crate) item: ItemId,
     pub(crate) shard: u32,
-    /// The lease handout. Lists only the recipients that are still pending.
+    /// The item as received from the queue with its lease. Lists only the recipients that are still
+    /// pending.
     pub(crate) handout: Box<v1::Handout>,
     /// Final results so far in this attempt: from an earlier host's rejections, or from earlier
     /// transactions with this host.
     pub(crate) final_results: Vec<v1::RecipientResult>,
     /// The recipients that `final_results` refers to.
     pub(crate) final_recipients: Vec<v1::HandoutRecipient>,
-    /// Recipients that are redirected to the same address as the only open one. They get its
-    /// result, and no RCPT of their own.
-    pub(crate) merged: Vec<u32>,
+    /// Numbers of the recipients that are redirected to the same address as the single pending
+    /// recipient. They share its result and get no RCPT command of their own.
+    pub(crate) merged_recipients: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
     pub(crate) redirect: Option<Redirect>,
-    /// For noticing a recipient that is suppressed while the item waits on this node.
-    pub(crate) unlisted: suppression::ScreenedKeys,
+    /// Suppression list keys that were already checked for this item. Used to detect a recipient
+    /// that becomes suppressed while the item waits on this node.
+    pub(crate) screened_keys: suppression::ScreenedKeys,
     /// Number of connections lost while delivering this item.
     pub(crate) lost_connections: u32,
     /// The smart host that rejected the item's null sender in this attempt.
@@ -66,7 +68,7 @@ pub(crate) enum HandoutError {
 }
 
 impl DeliveryItem {
-    /// The destination's canonical text.
+    /// Returns the item's destination in canonical form.
     pub(crate) fn destination(&self) -> &str {
         self.handout
             .message
@@ -110,7 +112,7 @@ impl DeliveryItem {
 
     /// Returns the result of the first pending recipient. Results of excluded recipients say
     /// nothing about the host.
-    pub(crate) fn first_open<'a>(
+    pub(crate) fn first_pending_result<'a>(
         &self,
         results: &'a [v1::RecipientResult],
     ) -> Option<&'a v1::RecipientResult> {
@@ -175,27 +177,36 @@ impl DeliveryItem {
     }
 
     /// The results of a transaction. Recipients beyond its batch are deferred.
-    pub(crate) fn results(&self, outcome: &Outcome, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
-        let wishes = |n: usize| self.handout.recipients[n].dsn.is_some();
-        let of_all = batch::session_wide_rejection(outcome);
-        self.build_results(|n| match outcome.recipients.get(n).or(of_all) {
+    pub(crate) fn results(
+        &self,
+        outcome: &Outcome,
+        attempt: &AttemptInfo,
+    ) -> Vec<v1::RecipientResult> {
+        let has_dsn_options = |n: usize| self.handout.recipients[n].dsn.is_some();
+        let session_rejection = batch::session_wide_rejection(outcome);
+        self.build_results(|n| match outcome.recipients.get(n).or(session_rejection) {
             Some(one) => v1::RecipientResult {
-                dsn_passed: at.dsn && wishes(n) && one.verdict == Verdict::Delivered,
+                dsn_passed: attempt.dsn && has_dsn_options(n) && one.verdict == Verdict::Delivered,
                 reason: reason::classify_outcome(one, outcome.recipients.len()),
-                ..at.result(one)
+                ..attempt.result(one)
             },
-            None => at.not_offered(),
+            None => attempt.not_attempted_result(),
         })
     }
 
-    /// The results for the journal while the reply to the final dot is awaited.
-    pub(crate) fn if_lost(&self, hop: &Hop, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
+    /// Returns the results to write to the crash journal before the final dot. They apply if the
+    /// node crashes before the reply arrives.
+    pub(crate) fn results_if_crashed(
+        &self,
+        hop: &Hop,
+        attempt: &AttemptInfo,
+    ) -> Vec<v1::RecipientResult> {
         let offered = self.batch(hop).len();
         self.build_results(|n| {
             if n < offered {
-                at.if_lost()
+                attempt.result_if_crashed()
             } else {
-                at.not_offered()
+                attempt.not_attempted_result()
             }
         })
     }
@@ -214,7 +225,7 @@ impl DeliveryItem {
         let mut results: Vec<_> = self.final_results.iter().cloned().chain(open).collect();
         if !self.handout.recipients.is_empty() {
             let all = results.iter_mut();
-            for one in all.filter(|one| self.merged.contains(&one.recipient)) {
+            for one in all.filter(|one| self.merged_recipients.contains(&one.recipient)) {
                 *one = v1::RecipientResult {
                     recipient: one.recipient,
                     dsn_passed: false,
@@ -229,7 +240,8 @@ impl DeliveryItem {
     /// Keeps the recipients that the next host might accept pending, and finalizes the other
     /// results.
     pub(crate) fn retain_for_next_host(&mut self, results: &[v1::RecipientResult]) {
-        // A recipient that was left out of this attempt has no host, and keeps its result.
+        // A recipient that was excluded from this attempt has no remote host in its result. It
+        // keeps that result.
         let left_out = self
             .final_results
             .iter()
@@ -239,9 +251,11 @@ impl DeliveryItem {
             .iter()
             .filter(|result| is_retryable_on_next_host(result));
         let open = open.map(|result| result.recipient);
-        let open = open.filter(|one| !left_out.contains(one) && !self.merged.contains(one));
+        let open =
+            open.filter(|one| !left_out.contains(one) && !self.merged_recipients.contains(one));
         let open: HashSet<u32> = open.collect();
-        // Reopen the recipients of earlier transactions.
+        // Move the recipients of earlier transactions back to the pending list, so that the next
+        // host can be tried for them too.
         self.handout.recipients.append(&mut self.final_recipients);
         self.handout.recipients.sort_by_key(|one| one.recipient);
         self.retain_pending(&open, results);
@@ -279,7 +293,7 @@ impl DeliveryItem {
             token,
             session,
             release: false,
-            results: restrictions::annotate(
+            results: restrictions::annotate_redirected(
                 self.redirect.as_ref(),
                 reason::classify_remaining(results),
             ),
@@ -295,12 +309,12 @@ pub(crate) struct AttemptInfo {
     pub(crate) smart_host: bool,
     pub(crate) connect_ms: u32,
     pub(crate) total_ms: u32,
-    /// See `Connection::tls`.
+    /// TLS version, cipher and whether the certificate was verified. Empty for plaintext.
     pub(crate) tls: String,
-    /// See `Connection::tls_failure`.
-    pub(crate) no_tls: String,
-    /// See `Connection::plaintext_reason`.
-    pub(crate) in_clear: &'static str,
+    /// Why TLS failed although the host offers it. Otherwise empty.
+    pub(crate) tls_failure: String,
+    /// Why the message was sent in plaintext, if that is worth reporting. Otherwise empty.
+    pub(crate) plaintext_reason: &'static str,
     /// Selectors of the DKIM keys that signed the message.
     pub(crate) selectors: Vec<String>,
     /// Whether the host supports DSN, and so received the sender's notification options.
@@ -319,7 +333,7 @@ impl AttemptInfo {
         }
     }
 
-    fn base(&self) -> v1::RecipientResult {
+    fn base_result(&self) -> v1::RecipientResult {
         v1::RecipientResult {
             remote_host: self.host.clone(),
             remote_address: self.address.clone(),
@@ -334,7 +348,7 @@ impl AttemptInfo {
 
     /// Builds a locally generated deferral.
     pub(crate) fn deferred(&self, enhanced: &str, text: &str) -> v1::RecipientResult {
-        let mut result = self.base();
+        let mut result = self.base_result();
         result.set_verdict(v1::Verdict::Deferred);
         result.enhanced = enhanced.to_string();
         result.text = truncate_text(text);
@@ -343,13 +357,13 @@ impl AttemptInfo {
 
     /// Builds the result for a recipient whose transaction never started. RFC 3463 X.5.3: too many
     /// recipients.
-    fn not_offered(&self) -> v1::RecipientResult {
+    fn not_attempted_result(&self) -> v1::RecipientResult {
         let text = "the attempt ended before this recipient's turn (limits.recipientsPerMessage)";
         self.deferred("4.5.3", text)
     }
 
     /// Builds the result that is journaled while the reply to the final dot is pending.
-    pub(crate) fn if_lost(&self) -> v1::RecipientResult {
+    pub(crate) fn result_if_crashed(&self) -> v1::RecipientResult {
         // RFC 3463 X.4.2: bad connection.
         let text = "this node ended after the final dot and before the reply: the message may have been delivered";
         v1::RecipientResult {
@@ -359,43 +373,46 @@ impl AttemptInfo {
     }
 
     fn result(&self, outcome: &RecipientOutcome) -> v1::RecipientResult {
-        let mut result = self.base();
+        let mut result = self.base_result();
         result.set_verdict(verdict(outcome.verdict));
         result.code = outcome.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = outcome.enhanced.to_string();
         result.text = truncate_text(&with_enhanced_code(outcome.reply.as_ref(), &outcome.text));
-        if outcome.verdict == Verdict::Delivered && !self.in_clear.is_empty() {
+        if outcome.verdict == Verdict::Delivered && !self.plaintext_reason.is_empty() {
             result.text = truncate_text(&format!(
                 "{} (sent in clear: {})",
-                result.text, self.in_clear
+                result.text, self.plaintext_reason
             ));
         }
         result.ambiguous = outcome.ambiguous;
         self.attribute_to_tls_failure(outcome.scope, result)
     }
 
-    /// Attributes a rejection of plaintext to the earlier TLS handshake failure, and defers.
-    /// Another host of the domain may succeed.
+    /// If the host rejected plaintext after a failed TLS handshake, returns a deferral that names
+    /// the TLS failure as the cause. Another host of the domain may succeed.
     fn attribute_to_tls_failure(
         &self,
-        about: FailureScope,
+        scope: FailureScope,
         result: v1::RecipientResult,
     ) -> v1::RecipientResult {
-        if self.no_tls.is_empty()
-            || about != FailureScope::Setup
+        if self.tls_failure.is_empty()
+            || scope != FailureScope::Setup
             || !tls::mentions_tls(&result.text)
         {
             return result;
         }
         let reply_text = format!("{} {}", result.code, result.text);
-        let text = format!("{}; in clear it takes no mail: {reply_text}", self.no_tls);
+        let text = format!(
+            "{}; in clear it takes no mail: {reply_text}",
+            self.tls_failure
+        );
         self.deferred(&report::TLS_FAILED.to_string(), &text)
     }
 
     /// Builds the result for a session that ended before a transaction: the greeting was a
     /// rejection, or the connection was lost.
     pub(crate) fn session_failure(&self, failure: &Failure) -> v1::RecipientResult {
-        let mut result = self.base();
+        let mut result = self.base_result();
         result.set_verdict(verdict(failure.verdict));
         result.code = failure.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = failure.enhanced.to_string();
@@ -405,7 +422,7 @@ impl AttemptInfo {
 }
 
 /// Describes why no session was established: the host's reply or the error.
-pub(crate) fn cause(result: &v1::RecipientResult) -> String {
+pub(crate) fn describe_session_failure(result: &v1::RecipientResult) -> String {
     match result.code {
         0 => result.text.clone(),
         code => format!(
@@ -416,18 +433,18 @@ pub(crate) fn cause(result: &v1::RecipientResult) -> String {
 }
 
 /// Builds the result for a destination without a route.
-pub(crate) fn unroutable(no: &NoRoute) -> v1::RecipientResult {
+pub(crate) fn unroutable(no_route: &RouteError) -> v1::RecipientResult {
     let mut result = v1::RecipientResult {
         never_reached: true,
         ..Default::default()
     };
-    result.set_verdict(if no.permanent {
+    result.set_verdict(if no_route.permanent {
         v1::Verdict::Failed
     } else {
         v1::Verdict::Deferred
     });
-    result.enhanced = no.enhanced.to_string();
-    result.text = truncate_text(&no.text);
+    result.enhanced = no_route.enhanced.to_string();
+    result.text = truncate_text(&no_route.text);
     result
 }
 
@@ -470,12 +487,14 @@ pub(crate) fn any_accepted(outcome: &Outcome) -> bool {
     all.any(|recipient| recipient.verdict == Verdict::Delivered)
 }
 
-/// Returns whether the host itself deferred any recipient. That applies to all of the host's
-/// addresses.
+/// Returns whether any recipient was deferred by a reply from the host. Such a deferral applies to
+/// all of the host's IP addresses.
 pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
-    let told = |result: &v1::RecipientResult| result.code > 0;
-    let later = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
-    results.iter().any(|result| told(result) && later(result))
+    let has_reply = |result: &v1::RecipientResult| result.code > 0;
+    let is_deferred = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
+    results
+        .iter()
+        .any(|result| has_reply(result) && is_deferred(result))
 }
 
 /// Merges two hosts' results for the same recipients. The later result wins, unless it is a local

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use resource::{DeliverySettings, ProcessName, SmartHost, TlsPolicy};
+use resource::{DeliverySettings, ProcessHostnames, SmartHost, TlsPolicy};
 
 use lease::FENCE_TIMEOUT;
 use lease::KEEPALIVE_INTERVAL;
@@ -15,15 +15,16 @@ use net::http::Proxies;
 pub struct Config {
     /// The node's name, shown to the queue and to operators.
     pub name: String,
-    /// The process's EHLO name, which the catalog may override. MX records with this name are
-    /// loops.
-    pub hostname: ProcessName,
+    /// The process's EHLO name, which the resource catalog may override. An MX record with this
+    /// name is treated as a mail loop.
+    pub hostname: ProcessHostnames,
     /// The journal directory, exclusive to one process.
     pub data_dir: PathBuf,
-    /// Addresses that this relay listens on; hosts with one of them are loops.
+    /// IP addresses that this relay listens on. A next hop with one of them is treated as a mail
+    /// loop.
     pub own_addresses: Vec<IpAddr>,
-    /// Names of this relay's other nodes, in addition to those in the catalog. MX hosts with these
-    /// names are loops.
+    /// Names of this relay's other nodes, in addition to those in the resource catalog. An MX host
+    /// with one of these names is treated as a mail loop.
     pub own_names: Vec<String>,
     /// Addresses on which this process accepts mail.
     pub own_listen: Vec<SocketAddr>,
@@ -42,7 +43,7 @@ pub struct Config {
     /// The proxies for token requests, MTA-STS policies and webhooks.
     pub proxies: Proxies,
     /// How long an idle connection stays open for the next message.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Keepalive interval for lease sessions.
     pub keepalive_interval: Duration,
     /// Stop sending under a lease session after this long without a response from the shard's
@@ -61,7 +62,7 @@ pub struct Config {
 
 /// Default idle timeout for connections. Servers close them after minutes, and messages in a burst
 /// arrive sooner.
-pub const IDLE_DEFAULT: Duration = Duration::from_secs(10);
+pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Port of the SMTP relay service (RFC 5321 section 4.5.4.2).
 pub const SMTP_PORT: u16 = 25;
@@ -70,7 +71,7 @@ impl Config {
     /// Creates a config with the defaults for an internet-facing relay.
     pub fn new(
         name: impl Into<String>,
-        hostname: ProcessName,
+        hostname: ProcessHostnames,
         data_dir: impl Into<PathBuf>,
     ) -> Config {
         Config {
@@ -87,7 +88,7 @@ impl Config {
             tls_ca: None,
             federated_token_file: None,
             proxies: Proxies::default(),
-            idle: IDLE_DEFAULT,
+            idle_timeout: DEFAULT_IDLE_TIMEOUT,
             keepalive_interval: KEEPALIVE_INTERVAL,
             fence_after: FENCE_TIMEOUT,
             log_addresses: None,
@@ -117,10 +118,11 @@ mod tests {
 
     use super::*;
 
-    /// The pool's file says `Required`, for versions that do not support `Encrypted`.
+    /// A smart host that accepts any certificate is declared as `Required` in the pool's config
+    /// file, because older versions do not support `Encrypted`.
     #[test]
-    fn a_smart_host_with_any_certificate_is_never_reached_in_clear() {
-        let mut config = Config::new("n", ProcessName::default(), "d");
+    fn smart_host_with_any_certificate_still_requires_tls() {
+        let mut config = Config::new("n", ProcessHostnames::default(), "d");
         let smart_host = |config: &Config, tls, login| {
             let target = Target {
                 host: Host::Name("mx.test".into()),

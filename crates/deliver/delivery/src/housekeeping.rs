@@ -4,24 +4,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::limits::Limits;
-use crate::limits::connections::Connections;
+use crate::limits::connections::ConnectionLimiter;
 use crate::outcome::Outcomes;
 use crate::route::next_hops::NextHops;
 use crate::route::site::SiteCache;
-use crate::route::sts::Policies;
+use crate::route::sts::StsPolicies;
 
-/// An idle next hop is evicted after this long, along with its learned window.
+/// An idle next hop is evicted after this long, along with the connection limit that was learned
+/// for it.
 const EVICT_AFTER: Duration = Duration::from_secs(900);
 /// Interval between eviction passes.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Periodic gauge updates and eviction of unused state.
 pub(crate) struct Housekeeping {
-    pub(crate) connections: Arc<Connections>,
+    pub(crate) connections: Arc<ConnectionLimiter>,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) next_hops: Arc<NextHops>,
     pub(crate) sites: Arc<SiteCache>,
-    pub(crate) policies: Arc<Policies>,
+    pub(crate) policies: Arc<StsPolicies>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) last_eviction: Instant,
 }

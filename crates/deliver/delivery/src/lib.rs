@@ -40,15 +40,15 @@ use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use config::{Config, IDLE_DEFAULT, SMTP_PORT};
+pub use config::{Config, DEFAULT_IDLE_TIMEOUT, SMTP_PORT};
 pub use connect::credentials::{Credential, Credentials};
-pub use content::dkim::{Algorithm, MissingKey, SigningKey, SigningKeys, watch_keys};
+pub use content::dkim::{Algorithm, MissingKeyPolicy, SigningKey, SigningKeys, watch_keys};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
 pub use outcome::journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
 
 use crate::connect::login::Logins;
-use crate::connect::tls::{NextHopTls, Trust};
-use crate::content::dkim::Signatures;
+use crate::connect::tls::{NextHopTls, TrustStore};
+use crate::content::dkim::SignatureCache;
 use crate::lifecycle::Lifecycle;
 use crate::live_config::LiveConfig;
 use crate::outcome::Outcomes;
@@ -59,10 +59,12 @@ use lease::Leases;
 const FINAL_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often shutdown checks whether any items are still leased.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long startup waits for the list of pauses. Without a control group, delivery starts anyway.
+/// How long startup waits for the list of delivery pauses. If the queue's control group is
+/// unavailable, delivery starts without the list.
 const INITIAL_PAUSES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The Linux boot ID. With the same boot ID and data directory, an earlier process must be dead.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// Path of the Linux boot ID. An earlier process with the same boot ID and data directory must be
+/// dead.
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Why a delivery node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -111,19 +113,20 @@ pub async fn run(
         state_machine: proto::version::STATE_MACHINE,
     };
     let mut leases = Leases::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
-    let (suspects, crashed_on) = intake::suspects::Suspects::open(&config.data_dir, &hello.boot_id);
+    let (suspects, crashed_on) =
+        intake::suspects::CrashTracker::open(&config.data_dir, &hello.boot_id);
     if let Some(message) = crashed_on {
         leases.report_crash(message);
     }
     let configured = Arc::new(LiveConfig { config, catalog });
-    let (lifecycle, over) = (Lifecycle::default(), CancellationToken::new());
-    let inputs = node::Inputs {
+    let (lifecycle, stopped) = (Lifecycle::default(), CancellationToken::new());
+    let inputs = node::NodeDependencies {
         configured: configured.clone(),
         lifecycle: lifecycle.clone(),
         queue,
         resolver,
-        tls: NextHopTls::new(Trust::new(clients, configured.clone())),
-        signatures: Arc::new(Signatures::new(keys)),
+        tls: NextHopTls::new(TrustStore::new(clients, configured.clone())),
+        signatures: Arc::new(SignatureCache::new(keys)),
         logins: Arc::new(Logins::new(credentials)),
         journal,
         suspects: suspects.clone(),
@@ -131,22 +134,30 @@ pub async fn run(
     let node::LeaseDriverInputs {
         leasing,
         notices,
-        pauses_received: mut knows_pauses,
-    } = node::start(inputs, &over);
+        mut pauses_received,
+    } = node::start(inputs, &stopped);
     let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
-    replayed(&outcomes, &mut leases, replay);
-    let leasing = intake::leases::run(leasing, leases, hello, notices, ready.clone(), over.clone());
+    restore_from_journal(&outcomes, &mut leases, replay);
+    let leasing = intake::leases::run(
+        leasing,
+        leases,
+        hello,
+        notices,
+        ready.clone(),
+        stopped.clone(),
+    );
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(INITIAL_PAUSES_TIMEOUT, knows_pauses.wait_for(|is| *is)).await;
+        let _ =
+            tokio::time::timeout(INITIAL_PAUSES_TIMEOUT, pauses_received.wait_for(|is| *is)).await;
         leasing.await;
     });
     tracing::info!(name = configured.config.name, "delivering");
-    let _over = over.drop_guard();
+    let _over = stopped.drop_guard();
     shutdown.cancelled().await;
     suspects.stop();
     ready.send_replace(false);
     drain_and_stop(
-        configured.settings().drain,
+        configured.settings().drain_timeout,
         &lifecycle,
         &dispatcher,
         &outcomes,
@@ -172,7 +183,7 @@ fn incarnation() -> [u8; 16] {
 }
 
 /// Restores the journal entries of a previous process.
-fn replayed(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
+fn restore_from_journal(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
     if !(replay.results.is_empty() && replay.past_dot.is_empty()) {
         tracing::info!(
             results = replay.results.len(),
@@ -216,7 +227,7 @@ async fn drain_and_stop(
     lifecycle.abort.cancel();
     lifecycle.tasks.close();
     lifecycle.tasks.wait().await;
-    outcomes.leave();
+    outcomes.finish_on_shutdown();
     let _ = tokio::time::timeout(FINAL_SETTLE_TIMEOUT, wait_until_drained(outcomes)).await;
 }
 
@@ -232,7 +243,7 @@ async fn wait_until_drained(outcomes: &Outcomes) {
 /// machine still differ.
 fn instance_id(data_dir: &std::path::Path) -> String {
     use std::os::unix::fs::MetadataExt;
-    let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();
+    let boot = std::fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
     match std::fs::metadata(data_dir) {
         Ok(dir) => format!("{} {}:{}", boot.trim(), dir.dev(), dir.ino()),
         // Use a unique value, so that the previous lease session expires instead of being replaced.

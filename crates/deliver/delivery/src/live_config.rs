@@ -46,7 +46,7 @@ impl LiveConfig {
         let config = &self.config;
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
-        let mut names = vec![config.hostname.at_delivery(catalog).name.to_owned()];
+        let mut names = vec![config.hostname.for_delivery(catalog).name.to_owned()];
         names.extend(config.hostname.given.iter().map(ToString::to_string));
         names.extend(
             config
@@ -76,12 +76,12 @@ impl LiveConfig {
     }
 
     /// Whether `delivery.catch` is set.
-    pub(crate) fn catches(&self) -> bool {
+    pub(crate) fn is_catch_enabled(&self) -> bool {
         let catalog = self.catalog.borrow();
         catalog.as_ref().is_some_and(|all| all.inbox().is_some())
     }
 
-    /// The route of caught mail, if `delivery.catch` is set.
+    /// Returns the route to the inbox server that captures mail, if `delivery.catch` is set.
     pub(crate) fn inbox_route(&self) -> Option<RouteKey> {
         let catalog = self.catalog.borrow();
         let inbox = catalog.as_ref()?.inbox()?.clone();

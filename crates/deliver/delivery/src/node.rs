@@ -16,55 +16,55 @@ use crate::connect::capabilities::HostCapabilityCache;
 use crate::connect::login::Logins;
 use crate::connect::tls::NextHopTls;
 use crate::connect::worker;
-use crate::content::dkim::Signatures;
+use crate::content::dkim::SignatureCache;
 use crate::housekeeping::Housekeeping;
 use crate::intake::Intake;
-use crate::intake::declared::KnownInboundDomains;
+use crate::intake::feedback_handler::FeedbackHandler;
+use crate::intake::inbound_domains::KnownInboundDomains;
 use crate::intake::leases;
-use crate::intake::returned::FeedbackHandler;
-use crate::intake::suspects::Suspects;
+use crate::intake::suspects::CrashTracker;
 use crate::lifecycle::Lifecycle;
 use crate::limits::Limits;
-use crate::limits::connections::Connections;
+use crate::limits::connections::ConnectionLimiter;
 use crate::limits::pacer;
 use crate::limits::parking::Parking;
 use crate::limits::quota::Quotas;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, Notices};
+use crate::notice::{LeaseNotice, NoticeSender};
 use crate::outcome::Outcomes;
 use crate::outcome::journal::Journal;
 use crate::outcome::settle;
 use crate::reload::ChangeWatcher;
 use crate::route::dispatch::Dispatcher;
-use crate::route::lookup::Lookup;
+use crate::route::lookup::SiteResolver;
 use crate::route::next_hops::NextHops;
 use crate::route::site::SiteCache;
-use crate::route::sts::Policies;
+use crate::route::sts::StsPolicies;
 
 /// The external dependencies of a delivery node.
-pub(crate) struct Inputs {
+pub(crate) struct NodeDependencies {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) queue: QueueClient,
     pub(crate) resolver: Resolver,
     pub(crate) tls: NextHopTls,
-    pub(crate) signatures: Arc<Signatures>,
+    pub(crate) signatures: Arc<SignatureCache>,
     pub(crate) logins: Arc<Logins>,
     pub(crate) journal: Journal,
-    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) suspects: Arc<CrashTracker>,
 }
 
 /// The inputs for the lease driver, the only task not yet started.
 pub(crate) struct LeaseDriverInputs {
-    pub(crate) leasing: leases::Parts,
+    pub(crate) leasing: leases::LeaseTaskContext,
     pub(crate) notices: mpsc::UnboundedReceiver<LeaseNotice>,
     /// Becomes true once the node has received the list of pauses.
     pub(crate) pauses_received: watch::Receiver<bool>,
 }
 
 /// Builds the components and spawns their tasks, which run until `shutdown` is cancelled.
-pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriverInputs {
-    let Inputs {
+pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> LeaseDriverInputs {
+    let NodeDependencies {
         configured,
         lifecycle,
         queue,
@@ -75,12 +75,13 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         journal,
         suspects,
     } = inputs;
-    // These channels are bounded by the leased items, each of which has one request at a time.
-    let (notices, noticed) = mpsc::unbounded_channel();
+    // These unbounded channels are limited in practice by the number of leased items, each of which
+    // has at most one request at a time.
+    let (notices, notice_receiver) = mpsc::unbounded_channel();
     let (settles, to_settle) = mpsc::unbounded_channel();
     let (connect, to_connect) = mpsc::unbounded_channel();
-    let (informed, pauses_received) = watch::channel(false);
-    let notices = Notices(notices);
+    let (pauses_sender, pauses_received) = watch::channel(false);
+    let notices = NoticeSender(notices);
 
     let limits = Arc::new(Limits::default());
     if let Some(catalog) = &*configured.catalog.borrow() {
@@ -94,7 +95,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         notices.clone(),
         settles,
     ));
-    let policies = Policies::new(
+    let policies = StsPolicies::new(
         queue.clone(),
         resolver.clone(),
         configured.config.proxies.clone(),
@@ -102,7 +103,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         configured.config.policy_port,
         lifecycle.abort.clone(),
     );
-    let lookup = Arc::new(Lookup::new(
+    let lookup = Arc::new(SiteResolver::new(
         configured.clone(),
         resolver.clone(),
         policies.clone(),
@@ -118,7 +119,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         outcomes.clone(),
         notices.clone(),
     ));
-    let connections = Arc::new(Connections::new(configured.clone(), connect));
+    let connections = Arc::new(ConnectionLimiter::new(configured.clone(), connect));
     let returned = Arc::new(FeedbackHandler::new(configured.clone(), queue.clone()));
     let suppressions = Arc::new(Checker::new(queue.clone()));
     let sites = Arc::new(SiteCache::default());
@@ -133,7 +134,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         lookup: lookup.clone(),
         parking: parking.clone(),
         connections: connections.clone(),
-        looking_up: Mutex::default(),
+        pending_lookups: Mutex::default(),
         shards: AtomicU32::new(1),
     });
     let intake = Arc::new(Intake {
@@ -143,8 +144,8 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         outcomes: outcomes.clone(),
         suppressions: suppressions.clone(),
         suspects: suspects.clone(),
-        returned: returned.clone(),
-        declared: declared.clone(),
+        feedback: returned.clone(),
+        inbound_domains: declared.clone(),
         parking: parking.clone(),
         dispatcher: dispatcher.clone(),
     });
@@ -166,7 +167,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         last_eviction: now(),
         limits: limits.clone(),
     };
-    let pacing = Arc::new(pacer::Parts {
+    let pacing = Arc::new(pacer::PacerContext {
         configured: configured.clone(),
         queue: queue.clone(),
         limits: limits.clone(),
@@ -177,22 +178,22 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         connections: connections.clone(),
         dispatcher: dispatcher.clone(),
     });
-    let workers = Arc::new(worker::Parts {
+    let workers = Arc::new(worker::WorkerContext {
         suppressions: suppressions.clone(),
-        configured,
+        live_config: configured,
         lifecycle,
         resolver,
         sites,
-        declared,
+        inbound_domains: declared,
         connections,
         tls,
-        habits: HostCapabilityCache::default(),
+        host_capabilities: HostCapabilityCache::default(),
         logins,
         queue: queue.clone(),
         quotas: Quotas::default(),
         suspects,
         signatures: signatures.clone(),
-        returned,
+        feedback: returned,
         outcomes: outcomes.clone(),
         limits: limits.clone(),
         dispatcher: dispatcher.clone(),
@@ -203,13 +204,13 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         shutdown,
         settle::run(queue.clone(), outcomes.clone(), to_settle),
     );
-    spawn(shutdown, worker::run_all(workers, to_connect));
-    spawn(shutdown, pacer::run(pacing, informed));
-    spawn(shutdown, changes.clone().follow_credentials());
-    spawn(shutdown, changes.clone().follow_routes());
-    spawn(shutdown, async move { suppressions.follow().await });
+    spawn(shutdown, worker::spawn_workers(workers, to_connect));
+    spawn(shutdown, pacer::run(pacing, pauses_sender));
+    spawn(shutdown, changes.clone().watch_credentials());
+    spawn(shutdown, changes.clone().watch_routes());
+    spawn(shutdown, async move { suppressions.sync_keys().await });
     LeaseDriverInputs {
-        leasing: leases::Parts {
+        leasing: leases::LeaseTaskContext {
             queue,
             leaving,
             outcomes,
@@ -220,7 +221,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
             changes,
             housekeeping,
         },
-        notices: noticed,
+        notices: notice_receiver,
         pauses_received,
     }
 }

@@ -6,25 +6,28 @@ use tokio::sync::mpsc;
 /// A message to the lease driver.
 #[derive(Debug)]
 pub(crate) enum LeaseNotice {
-    /// Sets a destination's window: the unsettled items wanted from each shard.
+    /// Sets the maximum number of unsettled items that this node wants from each shard for a
+    /// destination.
     Window(String, u32),
     /// Starts a backoff from a destination.
     Busy(String, Pause),
     /// Ends a destination's backoff.
     Free(String),
-    /// Parks a lane, or wakes it if the pause is `None`.
+    /// Asks the queue to stop leasing a lane's items to this node, or to resume if the pause is
+    /// `None`.
     Park(Lane, Option<Pause>),
     /// Retries these deferred items now.
     Retry(Vec<(u32, ItemId)>),
-    /// A journal result that blocked this shard's lease session has been settled.
+    /// A result recovered from the journal has been settled. This shard's lease session was waiting
+    /// for it.
     RecoveredResultSettled(u32),
 }
 
-/// Sends notices.
+/// Sends notices to the task that manages this node's leases.
 #[derive(Clone)]
-pub(crate) struct Notices(pub(crate) mpsc::UnboundedSender<LeaseNotice>);
+pub(crate) struct NoticeSender(pub(crate) mpsc::UnboundedSender<LeaseNotice>);
 
-impl Notices {
+impl NoticeSender {
     pub(crate) fn send(&self, notice: LeaseNotice) {
         // The receiver lives as long as the node.
         let _ = self.0.send(notice);

@@ -12,18 +12,18 @@ use crate::connect::tls::TrustChange;
 use crate::limits::Limits;
 use crate::limits::parking::Parking;
 use crate::live_config::LiveConfig;
-use crate::notice::Notices;
+use crate::notice::NoticeSender;
 use crate::route::next_hops::NextHops;
 use crate::route::resolve::RouteKey;
 use crate::route::site::SiteCache;
 
-/// Next hops examined between yields. There may be a hundred thousand.
+/// Number of next hops examined before yielding to other tasks. A node may have a hundred thousand.
 const NEXT_HOPS_PER_YIELD: usize = 1_000;
 
 /// Watches credentials and routes, and retries mail affected by changes.
 pub(crate) struct ChangeWatcher {
     pub(crate) configured: Arc<LiveConfig>,
-    pub(crate) notices: Notices,
+    pub(crate) notices: NoticeSender,
     pub(crate) limits: Arc<Limits>,
     pub(crate) logins: Arc<Logins>,
     pub(crate) next_hops: Arc<NextHops>,
@@ -33,7 +33,7 @@ pub(crate) struct ChangeWatcher {
 
 impl ChangeWatcher {
     /// Watches credentials until their sender is dropped.
-    pub(crate) async fn follow_credentials(self: Arc<Self>) {
+    pub(crate) async fn watch_credentials(self: Arc<Self>) {
         let mut credentials = self.logins.credentials();
         let mut before = credentials.borrow_and_update().clone();
         while credentials.changed().await.is_ok() {
@@ -45,7 +45,7 @@ impl ChangeWatcher {
     }
 
     /// Watches routes until the catalog's sender is dropped.
-    pub(crate) async fn follow_routes(self: Arc<Self>) {
+    pub(crate) async fn watch_routes(self: Arc<Self>) {
         let mut catalog = self.configured.catalog.clone();
         let mut before = catalog.borrow_and_update().clone().unwrap_or_default();
         self.limits.apply_catalog(&before);
@@ -67,9 +67,9 @@ impl ChangeWatcher {
             })
         };
         let trust = TrustChange::new(before, after);
-        let is_repaced = before.pacing() != after.pacing();
+        let pacing_changed = before.pacing() != after.pacing();
         self.parking.wake_rerouted(|lane| {
-            is_repaced
+            pacing_changed
                 || tenants.contains(&lane.tenant)
                 || routes(before, &lane.destination) != routes(after, &lane.destination)
         });
@@ -77,7 +77,7 @@ impl ChangeWatcher {
             for next_hop in next_hops {
                 let mut destinations: HashSet<Arc<str>> = next_hop.deferred_destinations();
                 destinations.extend(next_hop.destinations());
-                if !trust.affects_route(&next_hop.via) {
+                if !trust.affects_route(&next_hop.route) {
                     destinations.retain(|to| {
                         trust.affects_domain(to) || routes(before, to) != routes(after, to)
                     });
@@ -86,7 +86,7 @@ impl ChangeWatcher {
                 if destinations.is_empty() && items.is_empty() {
                     continue;
                 }
-                tracing::debug!(site = %next_hop.via, items = items.len(), "the route or the trusted CAs of its mail changed");
+                tracing::debug!(site = %next_hop.route, items = items.len(), "the route or the trusted CAs of its mail changed");
                 destinations.extend(next_hop.reset_backoff().iter().map(|to| to.as_str().into()));
                 for destination in destinations {
                     self.notices.end_backoff(&destination);
@@ -99,7 +99,7 @@ impl ChangeWatcher {
 
     /// Retries a destination now at an operator's request. A backoff that the host requested stays
     /// in force, and its remainder is returned.
-    pub(crate) fn try_now(&self, destination: &str) -> Option<Pause> {
+    pub(crate) fn retry_now(&self, destination: &str) -> Option<Pause> {
         // The route can depend on arrival time and tenant, so consider every possible route.
         let routes = [0, u64::MAX].map(|at| self.configured.route_for(destination, at, "", None));
         let site = self.sites.invalidate(destination).map(RouteKey::Site);
@@ -112,8 +112,9 @@ impl ChangeWatcher {
         };
         let next_hops = self.next_hops.matching(is_candidate);
         let left = next_hops.iter().filter_map(|next_hop| {
-            let via = &next_hop.via;
-            via.credentials().for_each(|one| self.logins.try_now(one));
+            let via = &next_hop.route;
+            via.credentials()
+                .for_each(|one| self.logins.clear_backoff(one));
             let left = next_hop.try_now(now());
             left.filter(|_| routes.contains(via))
         });

@@ -14,14 +14,14 @@ const MAC_BYTES: usize = 10;
 const TAG_BYTES: usize = 7;
 const _: () = assert!((16 + 2 + TAG_BYTES + MAC_BYTES) * 8 == TOKEN_CHARS * 5);
 
-/// A day in ms.
+/// Milliseconds in a day.
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// How long a signed address stays valid after its message was accepted, in ms. Hosts retry for
 /// days; later mail to the address is spam.
-pub(crate) const VALID_MS: u64 = 30 * DAY_MS;
+pub(crate) const ADDRESS_VALIDITY_MS: u64 = 30 * DAY_MS;
 
-/// The cluster's key for return paths.
-pub(crate) struct Key(hmac::Key);
+/// The cluster's HMAC key for signing and verifying return paths.
+pub(crate) struct ReturnPathKey(hmac::Key);
 
 /// The message, queue item and sender tag encoded in a verified return path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,9 +31,9 @@ pub(crate) struct ReturnPathPayload {
     sender_tag: [u8; TAG_BYTES],
 }
 
-impl Key {
-    pub(crate) fn new(secret: &[u8]) -> Key {
-        Key(hmac::Key::new(hmac::HMAC_SHA256, secret))
+impl ReturnPathKey {
+    pub(crate) fn new(secret: &[u8]) -> ReturnPathKey {
+        ReturnPathKey(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
     /// Returns the signed return path, or `None` if it would be too long. The address is the same
@@ -101,8 +101,10 @@ impl Key {
 mod tests {
     use super::*;
 
-    /// Computed with Python's `hmac` and `base64`. Addresses in mail that was sent must stay valid.
-    const SIGNED: &str = "pr1-aaaaaaaaaaaaaaaaaaaaaaaajuaah5faonvtphjscspaia62qbqkq3w5@b.example";
+    /// A signed return path computed independently with Python's `hmac` and `base64`. The format
+    /// must not change, because addresses in mail already sent must stay valid.
+    const SIGNED_ADDRESS: &str =
+        "pr1-aaaaaaaaaaaaaaaaaaaaaaaajuaah5faonvtphjscspaia62qbqkq3w5@b.example";
 
     fn mailbox(text: &str) -> Mailbox {
         Mailbox::parse(text, false).unwrap()
@@ -110,11 +112,11 @@ mod tests {
 
     #[test]
     fn the_format_is_stable_and_ignores_letter_case() {
-        let (key, sender) = (Key::new(b"key"), mailbox("Ann@shop.example"));
+        let (key, sender) = (ReturnPathKey::new(b"key"), mailbox("Ann@shop.example"));
         let signed = key.sign("shop", "b.example", (Ulid(77), 3), &sender);
-        assert_eq!(signed, Some(mailbox(SIGNED)));
+        assert_eq!(signed, Some(mailbox(SIGNED_ADDRESS)));
         let found = key
-            .verify("shop", &mailbox(&SIGNED.to_uppercase()))
+            .verify("shop", &mailbox(&SIGNED_ADDRESS.to_uppercase()))
             .unwrap();
         assert_eq!((found.message, found.item), (Ulid(77), 3));
         assert!(key.is_sender(found, &mailbox("ann@shop.example")));
@@ -123,13 +125,19 @@ mod tests {
 
     #[test]
     fn verify_rejects_changed_address_tenant_or_key() {
-        let key = Key::new(b"key");
-        for (at, old) in SIGNED.char_indices().filter(|(_, c)| c.is_alphanumeric()) {
-            let mut changed = SIGNED.to_owned();
+        let key = ReturnPathKey::new(b"key");
+        for (at, old) in SIGNED_ADDRESS
+            .char_indices()
+            .filter(|(_, c)| c.is_alphanumeric())
+        {
+            let mut changed = SIGNED_ADDRESS.to_owned();
             changed.replace_range(at..=at, if old == 'a' { "b" } else { "a" });
             assert_eq!(key.verify("shop", &mailbox(&changed)), None, "{changed}");
         }
-        assert_eq!(key.verify("bank", &mailbox(SIGNED)), None);
-        assert_eq!(Key::new(b"other").verify("shop", &mailbox(SIGNED)), None);
+        assert_eq!(key.verify("bank", &mailbox(SIGNED_ADDRESS)), None);
+        assert_eq!(
+            ReturnPathKey::new(b"other").verify("shop", &mailbox(SIGNED_ADDRESS)),
+            None
+        );
     }
 }

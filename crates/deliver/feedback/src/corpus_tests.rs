@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::matching_tests::{events, reason};
 
-/// Minimum percentage of reports that must produce exactly the expected events.
+/// Minimum percentage of corpus messages that must produce exactly the expected events.
 const CORRECT_PERCENT_MIN: usize = 92;
 
-/// The expected parse result for one report.
+/// The expected parse result for one bounce or complaint in the corpus.
 struct Expected {
     /// The recipients of the original message.
     recipients: Vec<String>,

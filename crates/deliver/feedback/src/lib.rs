@@ -16,6 +16,6 @@ mod redaction;
 mod report;
 mod return_paths;
 
-pub use receive::{Disposition, Incoming, ReceiveError};
+pub use receive::{Disposition, FeedbackMessage, ReceiveError};
 pub use report::REPORT_BYTES_MAX;
 pub use return_paths::{KeyError, ReturnPaths};

@@ -1,4 +1,4 @@
-//! Tests of the events produced by reports that do not follow RFC 3464 or RFC 5965.
+//! Tests the events produced by bounces and complaints that do not follow RFC 3464 or RFC 5965.
 
 use events::{Detail, Event, Kind, Reason};
 use message::Mailbox;
@@ -7,9 +7,10 @@ use message::feedback::return_path_field;
 use crate::original::OriginalItem;
 use crate::report::Report;
 
-const DAEMON: &str = "From: MAILER-DAEMON@gate.else.example\nSubject: Returned mail\n";
+const MAILER_DAEMON_HEADER: &str =
+    "From: MAILER-DAEMON@gate.else.example\nSubject: Returned mail\n";
 
-/// The events that `report` causes for a message to `recipients`.
+/// Returns the events that the bounce or complaint `report` produces for a message to `recipients`.
 pub(crate) fn events(report: &[u8], recipients: &[String]) -> Vec<Event> {
     let accepted = recipients.iter().map(|recipient| Event {
         kind: Kind::Accepted,
@@ -26,7 +27,8 @@ pub(crate) fn reason(event: &Event) -> Option<Reason> {
     }
 }
 
-/// The events as `bob=mailbox carol=complained`, for a message to these users of `else.example`.
+/// Formats the events that `report` produces, such as `bob=mailbox carol=complained`, for a message
+/// to these users of `else.example`.
 fn outcome(report: &str, users: &[&str]) -> String {
     let recipients: Vec<String> = users
         .iter()
@@ -46,7 +48,7 @@ fn outcome(report: &str, users: &[&str]) -> String {
     shown.join(" ")
 }
 
-fn check(header: &str, table: &[(&str, &str)]) {
+fn assert_outcomes(header: &str, table: &[(&str, &str)]) {
     for (body, expected) in table {
         let found = outcome(&format!("{header}\n{body}"), &["bob", "carol", "dave"]);
         assert_eq!(found, *expected, "{body}");
@@ -143,14 +145,14 @@ fn broken_status_fields_lose_no_recipient() {
         "text/plain",
         "multipart/report; boundary=x",
     ] {
-        check(&format!("Content-Type: {media_type}\n"), &table);
+        assert_outcomes(&format!("Content-Type: {media_type}\n"), &table);
     }
 }
 
 #[test]
 fn free_text_recipients_get_adjacent_diagnostic() {
-    check(
-        DAEMON,
+    assert_outcomes(
+        MAILER_DAEMON_HEADER,
         &[
             (
                 "<Bob@else.example>:\n192.0.2.9 said: 550 5.1.1 User\n unknown\n\n\
@@ -182,12 +184,12 @@ fn free_text_recipients_get_adjacent_diagnostic() {
             ("eve@else.example: 550 5.1.1 User unknown\n", ""),
         ],
     );
-    check(
+    assert_outcomes(
         "X-Failed-Recipients: bob@else.example\n",
         &[("Ei toimitettu.\n", "bob=other")],
     );
-    check(
-        &format!("{DAEMON}Content-Type: text/html\n"),
+    assert_outcomes(
+        &format!("{MAILER_DAEMON_HEADER}Content-Type: text/html\n"),
         &[(
             "<p>&lt;bob@else.example&gt;: 550 No such user</p>",
             "bob=unknown_recipient",
@@ -197,8 +199,8 @@ fn free_text_recipients_get_adjacent_diagnostic() {
 
 #[test]
 fn free_text_that_may_be_about_a_valid_address_does_not_suppress() {
-    check(
-        DAEMON,
+    assert_outcomes(
+        MAILER_DAEMON_HEADER,
         &[
             (
                 "<<< 550 Access denied\n550 5.1.1 <bob@else.example>... User unknown\n",
@@ -232,7 +234,8 @@ fn free_text_that_may_be_about_a_valid_address_does_not_suppress() {
 
 #[test]
 fn bounce_without_address_matches_only_sole_recipient() {
-    let report = format!("{DAEMON}\nYour message could not be delivered: user unknown.\n");
+    let report =
+        format!("{MAILER_DAEMON_HEADER}\nYour message could not be delivered: user unknown.\n");
     assert_eq!(outcome(&report, &["bob"]), "bob=other");
     assert_eq!(outcome(&report, &["bob", "carol"]), "");
     assert_eq!(

@@ -10,7 +10,7 @@ use crate::report::{Bounce, Complaint, Failure, Report, exempt_from_suppression}
 
 /// Event kinds that show which recipients got a message. Includes `Accepted` because a bounce can
 /// arrive before the attempt's result is recorded.
-pub(crate) const KINDS: [Kind; 5] = [
+pub(crate) const RECIPIENT_EVENT_KINDS: [Kind; 5] = [
     Kind::Accepted,
     Kind::Delivered,
     Kind::Relayed,
@@ -26,7 +26,7 @@ pub(crate) struct OriginalItem {
     /// The last event of each recipient who may have got the message, by lower-case address.
     recipients: BTreeMap<String, Event>,
     /// Whether the history has the `Accepted` events, which list every recipient.
-    is_complete: bool,
+    has_all_recipients: bool,
 }
 
 impl OriginalItem {
@@ -34,11 +34,11 @@ impl OriginalItem {
     pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalItem {
         let mut original = OriginalItem::default();
         for event in history {
-            if event.item != item || !KINDS.contains(&event.kind) {
+            if event.item != item || !RECIPIENT_EVENT_KINDS.contains(&event.kind) {
                 continue;
             }
             original.sender = Mailbox::parse(&event.sender, true).ok();
-            original.is_complete |= event.kind == Kind::Accepted;
+            original.has_all_recipients |= event.kind == Kind::Accepted;
             let address = event.recipient.to_lowercase();
             match event.kind {
                 Kind::Bounced | Kind::Suppressed => original.recipients.remove(&address),
@@ -48,15 +48,15 @@ impl OriginalItem {
         original
     }
 
-    /// Returns at most one event per recipient that the report concerns. The caller sets id, time
-    /// and node.
+    /// Returns at most one event per recipient that the bounce or complaint concerns. The caller
+    /// sets the ID, time and node.
     pub(crate) fn events(&self, report: &Report) -> Vec<Event> {
         let mut events: Vec<Event> = match report {
             Report::Bounce(bounce) => self.bounces(bounce),
             Report::Complaint(complaint) => self
                 .complainants(complaint)
                 .into_iter()
-                .map(|last| event(last, Kind::Complained, complaint.detail.clone()))
+                .map(|last| feedback_event(last, Kind::Complained, complaint.detail.clone()))
                 .collect(),
             Report::Other => Vec::new(),
         };
@@ -71,7 +71,7 @@ impl OriginalItem {
         if !matching.is_empty() || !self.has_sole_recipient() {
             return matching;
         }
-        // The sole recipient complained, unless the report names somebody else.
+        // Attribute the complaint to the only recipient, unless it names a different address.
         let sole = self.recipients.iter();
         sole.filter(|(address, _)| named().all(|one| may_be_redaction_of(one, address)))
             .map(|(_, last)| last)
@@ -93,7 +93,7 @@ impl OriginalItem {
             .filter(|_| self.has_sole_recipient());
         let found = bounce.failures_in_text(&recipients.collect(), sole);
         let event = |(address, detail)| {
-            Some(event(
+            Some(feedback_event(
                 self.recipients.get::<String>(&address)?,
                 Kind::LateBounce,
                 detail,
@@ -103,18 +103,18 @@ impl OriginalItem {
     }
 
     fn has_sole_recipient(&self) -> bool {
-        self.is_complete && self.recipients.len() == 1
+        self.has_all_recipients && self.recipients.len() == 1
     }
 
     fn bounce(&self, failure: &Failure) -> Option<Event> {
         let mut detail = failure.detail.clone();
         if let Some(last) = failure.recipient.as_ref().and_then(|one| self.find(one)) {
-            return Some(event(last, Kind::LateBounce, detail));
+            return Some(feedback_event(last, Kind::LateBounce, detail));
         }
         let last = self.find(failure.original.as_ref()?)?;
         // An alias must not be suppressed because one of its members is unknown.
         exempt_from_suppression(&mut detail);
-        Some(event(last, Kind::LateBounce, detail))
+        Some(feedback_event(last, Kind::LateBounce, detail))
     }
 
     fn find(&self, address: &Mailbox) -> Option<&Event> {
@@ -122,7 +122,7 @@ impl OriginalItem {
     }
 }
 
-fn event(last: &Event, kind: Kind, detail: Feedback) -> Event {
+fn feedback_event(last: &Event, kind: Kind, detail: Feedback) -> Event {
     Event {
         kind,
         detail: Detail::Feedback(detail),

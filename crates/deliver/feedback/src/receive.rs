@@ -9,8 +9,8 @@ use resource::{Catalog, RecipientDisposition};
 use rpc::QueueClient;
 use rpc::client::{CallError, HISTORY_EVENTS_MAX};
 
-use crate::address::{Key, ReturnPathPayload, VALID_MS};
-use crate::original::{KINDS, OriginalItem};
+use crate::address::{ADDRESS_VALIDITY_MS, ReturnPathKey, ReturnPathPayload};
+use crate::original::{OriginalItem, RECIPIENT_EVENT_KINDS};
 use crate::record;
 use crate::report::{Report, mentioned_addresses};
 use crate::return_paths::{KeyError, ReturnPaths};
@@ -18,12 +18,12 @@ use crate::return_paths::{KeyError, ReturnPaths};
 /// Maximum lag of the history, in ms. The history is written in the background, so younger messages
 /// may be missing.
 const HISTORY_LAG_MS: u64 = 60_000;
-/// Delays before each history lookup of a recent message, in ms. After the last lookup the report
-/// is deferred.
+/// Delays in milliseconds before each history lookup of a recent message. If the last lookup also
+/// finds nothing, the bounce or complaint is deferred.
 const LOOKUP_DELAYS_MS: [u64; 4] = [0, 200, 800, 2_000];
 
 /// A queued message to a feedback address.
-pub struct Incoming<'a> {
+pub struct FeedbackMessage<'a> {
     /// The message's only recipient.
     pub recipient: &'a Mailbox,
     /// The tenant of the recipient's domain.
@@ -36,7 +36,7 @@ pub struct Incoming<'a> {
     pub node: &'a str,
 }
 
-/// What the delivery node does with the message.
+/// What the delivery node does with a message sent to a feedback address.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Disposition {
     /// Forward the message to the original sender.
@@ -88,7 +88,7 @@ impl ReturnPaths {
         &self,
         queue: &QueueClient,
         catalog: &Catalog,
-        incoming: &Incoming<'_>,
+        incoming: &FeedbackMessage<'_>,
     ) -> Result<Disposition, ReceiveError> {
         let key = self.key(queue).await?;
         let (reference, report) = match authenticate(key, incoming) {
@@ -110,7 +110,7 @@ impl ReturnPaths {
             let mut settings = catalog.suppression();
             settings.automatic &= match event.kind {
                 Kind::Complained => !is_redirected(catalog, &event.recipient),
-                _ => suppression::rule_covers(catalog, &event.recipient),
+                _ => suppression::may_auto_suppress(catalog, &event.recipient),
             };
             match record::record_once(queue, event, settings).await {
                 Ok(true) => {
@@ -120,7 +120,8 @@ impl ReturnPaths {
                 }
                 Ok(false) if outcome == "recorded" => {}
                 Ok(false) => outcome = "repeated",
-                // A full table must not stop the report from reaching the sender.
+                // If the queue refuses the write, for example because its record table is full,
+                // still forward the message to the sender.
                 Err(CallError::Declined { text }) => {
                     tracing::warn!(id = %reference.message, "a report is forwarded, but not fully recorded: {text}");
                     outcome = "not_recorded";
@@ -160,10 +161,11 @@ fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
     })
 }
 
-/// Verifies the return path and parses the report. Mail to a forged return path is not parsed.
+/// Verifies the signed return path and parses the bounce or complaint. Mail to a forged return path
+/// is not parsed.
 fn authenticate(
-    key: &Key,
-    incoming: &Incoming<'_>,
+    key: &ReturnPathKey,
+    incoming: &FeedbackMessage<'_>,
 ) -> Result<(ReturnPathPayload, Report), DiscardReason> {
     let verify = |address: &Mailbox| key.verify(incoming.tenant, address);
     let (reference, report) = if token(incoming.recipient).is_some() {
@@ -182,7 +184,7 @@ fn authenticate(
             .ok_or(FORGED)?;
         (reference, Report::Complaint(complaint))
     };
-    if incoming.now_ms > reference.message.timestamp_ms() + VALID_MS {
+    if incoming.now_ms > reference.message.timestamp_ms() + ADDRESS_VALIDITY_MS {
         return Err(EXPIRED);
     }
     Ok((reference, report))
@@ -191,12 +193,12 @@ fn authenticate(
 async fn look_up_original(
     queue: &QueueClient,
     reference: ReturnPathPayload,
-    incoming: &Incoming<'_>,
+    incoming: &FeedbackMessage<'_>,
 ) -> Result<OriginalItem, ReceiveError> {
     let filter = Filter {
         message: Some(reference.message),
         tenant: Some(incoming.tenant.to_owned()),
-        kinds: KINDS.into(),
+        kinds: RECIPIENT_EVENT_KINDS.into(),
         ..Filter::default()
     };
     let is_old = incoming.now_ms > reference.message.timestamp_ms() + HISTORY_LAG_MS;
@@ -204,7 +206,7 @@ async fn look_up_original(
         tokio::time::sleep(Duration::from_millis(pause)).await;
         let original = match queue.history().find(&filter, HISTORY_EVENTS_MAX).await {
             Ok(events) => OriginalItem::new(events, reference.item),
-            // The queue nodes keep no history.
+            // The queue nodes keep no event history, so the original message is unknown.
             Err(CallError::Declined { .. }) => return Ok(OriginalItem::default()),
             Err(error) => return Err(ReceiveError::History(error)),
         };
@@ -230,12 +232,12 @@ mod tests {
 
     #[test]
     fn an_address_expires() {
-        let key = Key::new(b"key");
+        let key = ReturnPathKey::new(b"key");
         let sender = Mailbox::parse("ann@shop.example", false).unwrap();
         let item = (Ulid::from_parts(1_000, 7), 0);
         let signed = key.sign("shop", "b.example", item, &sender).unwrap();
         let at = |now_ms| {
-            let incoming = Incoming {
+            let incoming = FeedbackMessage {
                 recipient: &signed,
                 tenant: "shop",
                 content: b"",
@@ -244,7 +246,7 @@ mod tests {
             };
             authenticate(&key, &incoming).err()
         };
-        assert_eq!(at(1_000 + VALID_MS), None);
-        assert_eq!(at(1_001 + VALID_MS), Some(EXPIRED));
+        assert_eq!(at(1_000 + ADDRESS_VALIDITY_MS), None);
+        assert_eq!(at(1_001 + ADDRESS_VALIDITY_MS), Some(EXPIRED));
     }
 }

@@ -1,9 +1,9 @@
-//! Records a feedback event once, even if its report arrives repeatedly.
+//! Records a late bounce or complaint once, even if the same message arrives repeatedly.
 //!
 //! One log entry writes the event and a marker record. The marker holds the event's time until the
 //! suppression rule has processed the event, and is empty afterwards. A retry therefore finishes
-//! work interrupted by a crash. A duplicate report neither counts as a second day nor restores a
-//! manually removed suppression.
+//! work interrupted by a crash. A duplicate neither counts as a bounce on a second day nor restores
+//! a manually removed suppression.
 
 use bytes::Bytes;
 use events::{Event, EventId};
@@ -13,7 +13,7 @@ use resource::SuppressionSettings;
 use rpc::QueueClient;
 use rpc::client::{CallError, WriteOutcome};
 
-use crate::address::{DAY_MS, VALID_MS};
+use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS};
 
 /// Records `event` unless it is already recorded. Returns whether the event is new.
 pub(crate) async fn record_once(
@@ -33,8 +33,8 @@ pub(crate) async fn record_once(
         key: key.into(),
         value: Some(Bytes::copy_from_slice(&event.time_ms.to_be_bytes())),
         expected: Some(0),
-        // The marker outlives the signed return path.
-        expires_ms: event.message.timestamp_ms() + VALID_MS + DAY_MS,
+        // Keep the deduplication marker for a day longer than the signed return path is valid.
+        expires_ms: event.message.timestamp_ms() + ADDRESS_VALIDITY_MS + DAY_MS,
     };
     let mut found = records
         .get(shard, vec![marker.key.clone()])

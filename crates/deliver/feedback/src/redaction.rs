@@ -16,7 +16,7 @@ const DIGEST_CHARS_MIN: usize = 20;
 /// Whether `named` can be a redacted form of `recipient`. Both are in lower case.
 pub(crate) fn may_be_redaction_of(named: &str, recipient: &str) -> bool {
     let Some((local, domain)) = named.rsplit_once('@') else {
-        // No address at all, as in `redacted`.
+        // Text without an `@`, such as `redacted`, could stand for any recipient.
         return true;
     };
     let (real_local, real_domain) = recipient.rsplit_once('@').unwrap_or_default();

@@ -15,19 +15,20 @@ use rpc::QueueClient;
 use rpc::client::CallError;
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::address::{DAY_MS, Key, VALID_MS};
+use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS, ReturnPathKey};
 
 /// Name of the record that stores the signing key. No tenant may read it.
 const KEY_RECORD: &[u8] = b"return-path/-/key";
 /// The shard that stores the key. Shard 0 always exists.
 const KEY_SHARD: u32 = 0;
-/// How long mail waits for the key, with its connection open.
+/// How long mail waits for the return path signing key to load, with its SMTP connection open.
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a failure, mail does not wait for the key again for this long.
+/// After loading the return path signing key fails, how long to wait before trying again. Mail does
+/// not wait for the key in the meantime.
 const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum age of a message that gets a signed return path, in ms. For older mail the address would
 /// expire while next hops still retry.
-const AGE_MS_MAX: u64 = VALID_MS - 7 * DAY_MS;
+const AGE_MS_MAX: u64 = ADDRESS_VALIDITY_MS - 7 * DAY_MS;
 
 /// Why the signing key cannot be loaded.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -43,7 +44,7 @@ pub enum KeyError {
 /// Signs return paths, and processes the mail that comes back to them.
 #[derive(Default)]
 pub struct ReturnPaths {
-    key: OnceCell<Key>,
+    key: OnceCell<ReturnPathKey>,
     /// Time and cause of the last failure to load the key. The lock is held while loading.
     failure: Mutex<Option<(Instant, KeyError)>>,
 }
@@ -84,7 +85,7 @@ impl ReturnPaths {
         signed.ok()
     }
 
-    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&Key, KeyError> {
+    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&ReturnPathKey, KeyError> {
         if let Some(key) = self.key.get() {
             return Ok(key);
         }
@@ -94,7 +95,7 @@ impl ReturnPaths {
         {
             return Err(error.clone());
         }
-        // Boxed, so that the task of every connection does not grow by it.
+        // Box the future, so that it does not increase the size of every connection task.
         let loading = Box::pin(self.key.get_or_try_init(|| load_key(queue)));
         let error = match tokio::time::timeout(KEY_TIMEOUT, loading).await {
             Ok(Ok(key)) => return Ok(key),
@@ -108,13 +109,13 @@ impl ReturnPaths {
 }
 
 /// Reads the key, creating it if missing. If nodes race, one write wins and all read that key.
-async fn load_key(queue: &QueueClient) -> Result<Key, CallError> {
+async fn load_key(queue: &QueueClient) -> Result<ReturnPathKey, CallError> {
     let records = queue.records();
     loop {
         let key = Bytes::from_static(KEY_RECORD);
         let mut found = records.get(KEY_SHARD, vec![key.clone()]).await?;
         if let Some(record) = found.pop().flatten() {
-            return Ok(Key::new(&record.value));
+            return Ok(ReturnPathKey::new(&record.value));
         }
         let secret: [u8; 32] = rand::random();
         let write = v1::RecordWrite {

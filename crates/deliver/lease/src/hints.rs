@@ -1,4 +1,5 @@
-//! Destination hints for queue nodes: window sizes, backoffs and parked lanes.
+//! Flow-control hints that a delivery node sends to queue nodes: per-destination limits on leased
+//! items, backoffs and paused lanes.
 //!
 //! Hints are only an optimization, so they have the lowest priority and wait for stream capacity.
 //! There may be ten thousand destinations, and session keepalives share the stream.
@@ -11,27 +12,29 @@ use crate::Lane;
 /// Interval for removing expired backoffs.
 pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A pending hint. Its current value is looked up when it is sent.
+/// A flow-control hint waiting to be sent to a queue node. Its current value is looked up when it
+/// is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Hint {
-    /// The destination's window changed.
+    /// The number of unsettled items that this node wants for the destination changed.
     Window(String),
     /// A backoff from the destination started.
     Busy(String),
     /// The backoff from the destination ended early.
     Free(String),
-    /// The lane was parked or woken.
+    /// The lane (one tenant's mail of one class for one destination) was paused or resumed for this
+    /// node.
     Lane(Lane),
 }
 
-/// A deduplicated FIFO queue of one stream's unsent hints.
+/// A deduplicated FIFO queue of the flow-control hints not yet sent on one lease stream.
 #[derive(Debug, Default)]
-pub(super) struct Hints {
+pub(super) struct HintQueue {
     order: VecDeque<Hint>,
     known: HashSet<Hint>,
 }
 
-impl Hints {
+impl HintQueue {
     pub(super) fn push(&mut self, hint: Hint) {
         if self.known.insert(hint.clone()) {
             self.order.push_back(hint);

@@ -28,14 +28,14 @@ const FINISHED_GRANTS_MAX: usize = 32 * 1024;
 
 /// Maximum memory and flow-control credit charged for one body. Larger bodies are fetched in
 /// pieces.
-const BODY_HELD_MAX: u64 = 1024 * 1024;
+const BODY_CREDIT_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Returns the bytes of flow-control credit that a handout consumes.
+/// Returns the bytes of flow-control credit that a leased item consumes.
 pub fn credit_bytes(handout: &v1::Handout) -> u64 {
     handout
         .message
         .as_ref()
-        .map_or(0, |message| message.size.min(BODY_HELD_MAX))
+        .map_or(0, |message| message.size.min(BODY_CREDIT_BYTES_MAX))
 }
 
 /// The progress of an item's delivery attempt.
@@ -67,7 +67,7 @@ pub struct LeasedItem {
     /// Bytes of flow-control credit that the item consumes.
     pub bytes: u64,
     /// Serial number of the stream to which the item's credit is returned, or 0 for none.
-    pub link: u64,
+    pub stream_serial: u64,
     /// The numbers of the item's pending recipients.
     pub recipients: Vec<u32>,
     /// Whether the results being settled include a success, so that another attempt would be a
@@ -89,12 +89,13 @@ pub enum StopReason {
     Revoked,
 }
 
-/// The result of adding a handout to the leased items.
+/// The result of registering an item that the queue has leased to this node.
 #[derive(Debug, PartialEq, Eq)]
 pub enum HandoutOutcome {
     /// A new attempt should start.
     New,
-    /// A duplicate or stale handout, or a new token for the running attempt.
+    /// No new attempt is needed: the lease grant is a duplicate, is stale, or only gives the
+    /// running attempt a new token.
     Known,
     /// An older attempt with different recipients is running. It has been revoked, and the new
     /// grant must be released.
@@ -129,11 +130,12 @@ struct Session {
 /// All items and lease sessions of this node.
 #[derive(Debug)]
 pub struct LeasedItems {
-    fence: Duration,
-    /// Ordered, so that the same inputs produce the same requests.
+    fence_timeout: Duration,
+    /// The leased items. An ordered map, so that the same inputs produce the same requests.
     pub(crate) items: BTreeMap<ItemId, LeasedItem>,
     sessions: HashMap<u32, Session>,
-    /// Tokens of unacknowledged releases. A reopened stream may resend these handouts.
+    /// Lease tokens of released items that the queue has not acknowledged. A reopened stream may
+    /// resend these lease grants.
     released: HashMap<ItemId, u64>,
     /// The last token of each recently finished item. `finished_order` lists them oldest first.
     finished: HashMap<ItemId, u64>,
@@ -149,7 +151,7 @@ impl LeasedItems {
     /// Creates an empty set that stops sending after `fence` without a response from the leader.
     pub fn new(fence: Duration) -> LeasedItems {
         LeasedItems {
-            fence,
+            fence_timeout: fence,
             items: BTreeMap::new(),
             sessions: HashMap::new(),
             released: HashMap::new(),
@@ -185,11 +187,11 @@ impl LeasedItems {
     /// Returns the shard's lease session, if it was confirmed recently enough.
     pub fn live_session(&self, shard: u32, now: Instant) -> Option<u64> {
         let session = self.sessions.get(&shard)?;
-        let is_confirmed = now.saturating_duration_since(session.confirmed_at) < self.fence;
+        let is_confirmed = now.saturating_duration_since(session.confirmed_at) < self.fence_timeout;
         (is_confirmed || planted(Bug::NoFence)).then_some(session.id)
     }
 
-    /// Adds a handout from the queue.
+    /// Registers an item that the queue has leased to this node on the stream `link`.
     pub fn accept_handout(
         &mut self,
         item: ItemId,
@@ -210,7 +212,7 @@ impl LeasedItems {
         if self
             .finished
             .get(&item)
-            .is_some_and(|over| *over >= handout.token)
+            .is_some_and(|last_token| *last_token >= handout.token)
         {
             return HandoutOutcome::Known;
         }
@@ -245,7 +247,7 @@ impl LeasedItems {
             session,
             stage: Stage::Queued,
             bytes,
-            link,
+            stream_serial: link,
             recipients,
             delivered: false,
             revoked: false,
@@ -271,7 +273,7 @@ impl LeasedItems {
             session: request.session,
             stage,
             bytes: 0,
-            link: 0,
+            stream_serial: 0,
             recipients,
             delivered: false,
             revoked: false,
@@ -315,7 +317,7 @@ impl LeasedItems {
             .filter(|held| !held.revoked)
             .ok_or(StopReason::Revoked)?;
         let live = self.live_session(held.shard, now);
-        if live.is_none_or(|live| live != held.session && !planted(Bug::AnySession)) {
+        if live.is_none_or(|live| live != held.session && !planted(Bug::SendsUnderWrongSession)) {
             return Err(StopReason::Fenced);
         }
         let held = self.items.get_mut(&item).ok_or(StopReason::Revoked)?;
@@ -345,7 +347,7 @@ impl LeasedItems {
     }
 
     /// Handles the queue's response to a settle request made under `token`.
-    pub fn settled(&mut self, item: ItemId, token: u64) -> SettleAck {
+    pub fn handle_settle_ack(&mut self, item: ItemId, token: u64) -> SettleAck {
         let Some(held) = self.items.get(&item) else {
             return SettleAck::Over;
         };
@@ -357,7 +359,7 @@ impl LeasedItems {
             self.drop_item(item);
             return SettleAck::Over;
         }
-        if token < held.first_token && !planted(Bug::EndsNextAttempt) {
+        if token < held.first_token && !planted(Bug::StaleSettleEndsCurrentAttempt) {
             return SettleAck::Stale;
         }
         match held.stage {
@@ -373,8 +375,8 @@ impl LeasedItems {
     pub fn drop_item(&mut self, item: ItemId) -> Option<LeasedItem> {
         let held = self.items.remove(&item)?;
         self.record_finished(item, held.token);
-        if held.link != 0 {
-            let (items, bytes) = self.freed.entry(held.link).or_default();
+        if held.stream_serial != 0 {
+            let (items, bytes) = self.freed.entry(held.stream_serial).or_default();
             *items += 1;
             *bytes += held.bytes;
         }
@@ -385,9 +387,9 @@ impl LeasedItems {
         if planted(Bug::ForgetsGrants) {
             return;
         }
-        let over = self.finished.entry(item).or_default();
-        *over = token.max(*over);
-        self.finished_order.push_back((item, *over));
+        let last_token = self.finished.entry(item).or_default();
+        *last_token = token.max(*last_token);
+        self.finished_order.push_back((item, *last_token));
         if self.finished_order.len() > FINISHED_GRANTS_MAX
             && let Some((oldest, token)) = self.finished_order.pop_front()
             && self.finished.get(&oldest) == Some(&token)
@@ -420,7 +422,7 @@ impl LeasedItems {
 
     /// Records the release of a grant that was never accepted. The queue may resend it before it
     /// sees the release.
-    pub fn refuse(&mut self, item: ItemId, token: u64) {
+    pub fn record_refused_grant(&mut self, item: ItemId, token: u64) {
         self.record_finished(item, token);
         self.released.insert(item, token);
     }
@@ -430,17 +432,17 @@ impl LeasedItems {
         self.released.remove(&item);
     }
 
-    /// Charges items from closed streams to the new stream `to`, up to its `share` of items and
-    /// bytes. Otherwise each reconnect would add a full share of credit. Returns the amount
-    /// charged.
+    /// Charges the flow-control credit of items from closed streams to the new stream `to`, up to
+    /// its credit limit `share` (items, bytes). Otherwise each reconnect would add a full allowance
+    /// of credit. Returns the amount charged.
     pub fn charge_orphans(&mut self, live: &[u64], to: u64, share: (u32, u64)) -> (u32, u64) {
         let (mut items, mut bytes) = (0, 0);
         for held in self.items.values_mut() {
             if items == share.0 || bytes >= share.1 {
                 break;
             }
-            if held.link != 0 && !live.contains(&held.link) {
-                held.link = to;
+            if held.stream_serial != 0 && !live.contains(&held.stream_serial) {
+                held.stream_serial = to;
                 items += 1;
                 bytes += held.bytes;
             }
@@ -459,12 +461,12 @@ impl LeasedItems {
     }
 
     /// Returns the items that have not reached the final dot.
-    pub fn before_dot(&self) -> Vec<ItemId> {
+    pub fn items_before_final_dot(&self) -> Vec<ItemId> {
         self.items_in_stage(|stage| stage < Stage::PastDot)
     }
 
     /// Returns the items past the final dot whose results are unknown.
-    pub fn in_doubt(&self) -> Vec<ItemId> {
+    pub fn ambiguous_items(&self) -> Vec<ItemId> {
         self.items_in_stage(|stage| stage == Stage::PastDot)
     }
 
@@ -483,7 +485,7 @@ impl LeasedItems {
         }
     }
 
-    /// Moves an item past the final dot to a new lease session and token.
+    /// Moves an item whose final dot has been sent to a new lease session and token.
     pub fn adopt(&mut self, item: ItemId, token: u64, session: u64) {
         if let Some(held) = self.items.get_mut(&item) {
             (held.token, held.session) = (token, session);
@@ -491,14 +493,14 @@ impl LeasedItems {
     }
 
     /// Lists the items held under a shard's lease session, for `Reattach`.
-    pub fn holding(&self, shard: u32, session: u64) -> Vec<v1::HeldItem> {
+    pub fn items_in_session(&self, shard: u32, session: u64) -> Vec<v1::HeldItem> {
         self.list(|held| held.shard == shard && held.session == session)
     }
 
     /// Lists the items that must stay leased under a new session: those possibly delivered or being
     /// settled.
-    pub fn past_dot(&self, shard: u32) -> Vec<v1::HeldItem> {
-        let claims = !planted(Bug::ClaimsNothing);
+    pub fn items_past_final_dot(&self, shard: u32) -> Vec<v1::HeldItem> {
+        let claims = !planted(Bug::PastDotItemsNotClaimed);
         self.list(|held| held.shard == shard && held.stage >= Stage::PastDot && claims)
     }
 

@@ -30,7 +30,7 @@ use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 
-use hints::{Hint, Hints, PRUNE_INTERVAL};
+use hints::{Hint, HintQueue, PRUNE_INTERVAL};
 use lost::{LostSessions, OutageLogged};
 use parks::PENDING_PARKS_MAX;
 use planted::{Mutation as Bug, planted};
@@ -57,20 +57,23 @@ pub const LEASED_ITEMS_MAX: u32 = 2_000;
 /// Maximum body bytes of leased items across all shards.
 pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Default number of items the queue leases per lane of a destination (`queue.proto`).
+/// Default limit on unsettled items that the queue leases to this node per destination, tenant and
+/// traffic class (`queue.proto`).
 pub const WINDOW_DEFAULT: u32 = 20;
 
 /// Delay before retrying a shard that rejected or ended a lease session.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Maximum destinations with a custom window. Further ones use the default.
+/// Maximum number of destinations with a custom window (limit on unsettled leased items). Further
+/// destinations use the default window.
 const WINDOWS_MAX: usize = 10_000;
 
 /// Maximum destinations in backoff at once. Matches the queue's limit per delivery node.
 const BACKOFFS_MAX: usize = 100_000;
 
-/// Maximum unsent parks and wakes combined. A dropped park costs only a handout, but a dropped wake
-/// delays mail until the park ends, so every park has room for its wake.
+/// Maximum number of unsent requests to pause (park) or resume (wake) leasing for a lane, per
+/// stream. Dropping a pause only costs one extra leased item, but dropping a resume delays mail
+/// until the pause expires, so every pause has room for its resume.
 const PENDING_LANE_HINTS_MAX: usize = 2 * PENDING_PARKS_MAX;
 
 /// An action for the I/O driver to perform.
@@ -93,41 +96,42 @@ pub enum Effect {
         shard: u32,
         /// The item to release.
         item: ItemId,
-        /// The grant's token.
+        /// The lease token: the log index of the entry that granted the lease.
         token: u64,
-        /// The grant's lease session.
+        /// The ID of the lease session under which the lease was granted.
         session: u64,
     },
 }
 
 #[derive(Debug)]
-struct Link {
+struct QueueStream {
     serial: u64,
-    /// Flow-control credit not yet sent to the queue node.
+    /// Flow-control credit, in queue items, not yet sent to the queue node.
     items: u32,
     bytes: u64,
-    /// Destination hints not yet sent.
-    hints: Hints,
-    /// The latest pause for each lane in `hints`. `None` wakes the lane.
+    /// Unsent per-destination hints for the queue node: window sizes, backoffs and lane pauses.
+    hints: HintQueue,
+    /// The latest pause for each lane (destination, tenant and class) with an unsent entry in
+    /// `hints`. `None` resumes leasing for the lane.
     parks: HashMap<Lane, Option<Pause>>,
 }
 
 /// Manages this node's lease sessions, streams and flow-control credit.
 #[derive(Debug)]
 pub struct Leases {
-    keepalive_every: Duration,
+    keepalive_interval: Duration,
     /// Maximum leased items across all shards.
     items_max: u32,
     shards: Vec<Shard>,
-    links: BTreeMap<String, Link>,
+    links: BTreeMap<String, QueueStream>,
     last_serial: u64,
     /// Sequence number of the last `OpenSession`, across all shards.
-    last_open: u64,
+    last_open_sequence: u64,
     nodes: u32,
     windows: HashMap<String, u32>,
     backoffs: HashMap<String, (Instant, Pause)>,
     /// When expired entries were last removed from `backoffs`.
-    pruned: Option<Instant>,
+    last_pruned_at: Option<Instant>,
     /// Items recovered from the journal, by shard, until the new lease session reports whether it
     /// kept them.
     recovered: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
@@ -140,18 +144,18 @@ pub struct Leases {
 impl Leases {
     /// Creates a manager with no shards until the topology is set. `items_max` limits leased items
     /// and is usually [`LEASED_ITEMS_MAX`].
-    pub fn new(keepalive_every: Duration, items_max: u32) -> Leases {
+    pub fn new(keepalive_interval: Duration, items_max: u32) -> Leases {
         Leases {
-            keepalive_every,
+            keepalive_interval,
             items_max,
             shards: Vec::new(),
             links: BTreeMap::new(),
             last_serial: 0,
-            last_open: 0,
+            last_open_sequence: 0,
             nodes: 1,
             windows: HashMap::new(),
             backoffs: HashMap::new(),
-            pruned: None,
+            last_pruned_at: None,
             recovered: HashMap::new(),
             leaving: false,
             lost_sessions: LostSessions::default(),
@@ -187,7 +191,7 @@ impl Leases {
 
     /// Updates the shard leaders and the number of queue nodes that share this node's credit.
     /// Returns the addresses that need a stream.
-    pub fn topology(&mut self, leaders: &[(u32, Option<String>)], nodes: usize) -> Vec<String> {
+    pub fn set_topology(&mut self, leaders: &[(u32, Option<String>)], nodes: usize) -> Vec<String> {
         self.nodes = u32::try_from(nodes).unwrap_or(u32::MAX).max(1);
         for (shard, leader) in leaders {
             let shard = self.shard(*shard);
@@ -218,11 +222,11 @@ impl Leases {
         self.links.remove(address);
         let live: Vec<u64> = self.links.values().map(|link| link.serial).collect();
         let (items, bytes) = leased.charge_orphans(&live, self.last_serial, share);
-        let mut hints = Hints::default();
+        let mut hints = HintQueue::default();
         for destination in self.windows.keys() {
             hints.push(Hint::Window(destination.clone()));
         }
-        let link = Link {
+        let link = QueueStream {
             serial: self.last_serial,
             items: share.0.saturating_sub(items),
             bytes: share.1.saturating_sub(bytes),
@@ -248,12 +252,12 @@ impl Leases {
             .filter(|shard| shard.link == Some(serial))
         {
             shard.link = None;
-            shard.opening = None;
+            shard.pending_open = None;
         }
     }
 
     /// Starts draining: no more lease sessions are opened and no more credit is granted.
-    pub fn leave(&mut self) {
+    pub fn start_draining(&mut self) {
         self.leaving = true;
     }
 
@@ -264,9 +268,9 @@ impl Leases {
 
     /// Returns freed flow-control credit to a stream.
     fn return_credit(&mut self, serial: u64, items: u32, bytes: u64) {
-        let most = self.items_max;
+        let items_max = self.items_max;
         if let Some(link) = self.links.values_mut().find(|link| link.serial == serial) {
-            link.items = (link.items + items).min(most);
+            link.items = (link.items + items).min(items_max);
             link.bytes = (link.bytes + bytes).min(LEASED_BYTES_MAX);
         }
     }
@@ -284,12 +288,12 @@ impl Leases {
         if self.leaving {
             return;
         }
-        if self.ready() {
+        if self.is_ready() {
             self.lost_sessions.record_recovery(now);
         }
         for (address, link) in &mut self.links {
-            // Credit is sent only once a lease session is open, since nothing can be leased before
-            // that.
+            // Send flow-control credit only once a lease session is open, since nothing can be
+            // leased before that.
             let open = self
                 .shards
                 .iter()
@@ -329,23 +333,28 @@ impl Leases {
                 if shard.session == Some(kept.session) {
                     shard.delivery_nodes = kept.delivery_nodes;
                 }
-                while let Some((sequence, sent)) = shard.unanswered.front().copied() {
+                while let Some((sequence, sent)) = shard.pending_keepalives.front().copied() {
                     if sequence > kept.sequence || shard.session != Some(kept.session) {
                         break;
                     }
-                    shard.unanswered.pop_front();
+                    shard.pending_keepalives.pop_front();
                     if sequence == kept.sequence {
-                        let late = planted(Bug::ProvedByAnswer);
+                        let late = planted(Bug::KeepaliveCountedFromResponse);
                         leased.confirm_session(id, kept.session, if late { now } else { sent });
                     }
                 }
             }
             Some(Event::Ended(ended)) => {
-                let told = self.outage_logged();
+                let outage_logged = self.outage_logged();
                 let shard = &mut self.shards[id as usize];
                 if shard.session == Some(ended.session) {
-                    self.lost_sessions
-                        .record_loss(told, id, ended.session, &ended.reason, now);
+                    self.lost_sessions.record_loss(
+                        outage_logged,
+                        id,
+                        ended.session,
+                        &ended.reason,
+                        now,
+                    );
                     metrics::counter!("postroad_lease_sessions_ended_total").increment(1);
                     leased.end_session(id);
                     shard.close();
@@ -357,23 +366,25 @@ impl Leases {
                     leased.revoke(item);
                 }
             }
-            Some(Event::StillWorking(asked)) => self.handle_still_working(id, &asked, leased, out),
-            Some(Event::Withdraw(asked)) => self.withdraw(id, &asked, leased, out),
-            Some(Event::TryNow(asked)) => out.push(Effect::TryNow(asked.destinations)),
+            Some(Event::StillWorking(request)) => {
+                self.handle_still_working(id, &request, leased, out)
+            }
+            Some(Event::Withdraw(request)) => self.handle_withdraw(id, &request, leased, out),
+            Some(Event::TryNow(request)) => out.push(Effect::TryNow(request.destinations)),
             Some(Event::NotLeader(_)) => {
                 let shard = &mut self.shards[id as usize];
                 if shard.link == Some(serial) {
-                    (shard.link, shard.opening) = (None, None);
+                    (shard.link, shard.pending_open) = (None, None);
                     shard.retry_at = Some(now + RETRY_AFTER);
                 }
             }
             Some(Event::NotOpened(refused)) => {
                 let shard = &mut self.shards[id as usize];
                 if shard
-                    .opening
+                    .pending_open
                     .is_some_and(|(sequence, _)| sequence == refused.sequence)
                 {
-                    (shard.link, shard.opening) = (None, None);
+                    (shard.link, shard.pending_open) = (None, None);
                     shard.retry_at = Some(now + RETRY_AFTER);
                 }
             }
@@ -382,7 +393,7 @@ impl Leases {
     }
 
     /// Returns whether every known shard has a lease session.
-    pub fn ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         !self.leaving
             && !self.shards.is_empty()
             && self.shards.iter().all(|shard| shard.session.is_some())
@@ -390,8 +401,8 @@ impl Leases {
 
     /// Returns the number of delivery nodes sharing the work, including this one.
     pub fn delivery_nodes(&self) -> u32 {
-        let told = self.shards.iter().map(|shard| shard.delivery_nodes);
-        told.max().unwrap_or_default().max(1)
+        let counts = self.shards.iter().map(|shard| shard.delivery_nodes);
+        counts.max().unwrap_or_default().max(1)
     }
 
     fn outage_logged(&self) -> OutageLogged {
@@ -410,7 +421,8 @@ impl Leases {
     }
 }
 
-/// Handles events from a shard leader: handouts, opened sessions and `StillWorking` probes.
+/// Handles events from a shard leader: newly leased items, opened lease sessions and `StillWorking`
+/// probes.
 impl Leases {
     fn handle_handout(
         &mut self,
@@ -435,7 +447,7 @@ impl Leases {
         if shard.session != Some(handout.session) {
             // The grant belongs to a lease session that has since ended on this node.
             self.return_credit(serial, 1, bytes);
-            leased.refuse(item, handout.token);
+            leased.record_refused_grant(item, handout.token);
             out.push(Effect::Release {
                 shard: id,
                 item,
@@ -449,7 +461,7 @@ impl Leases {
             HandoutOutcome::Known => self.return_credit(serial, 1, bytes),
             HandoutOutcome::Refused => {
                 self.return_credit(serial, 1, bytes);
-                leased.refuse(item, handout.token);
+                leased.record_refused_grant(item, handout.token);
                 out.push(Effect::Release {
                     shard: id,
                     item,
@@ -469,14 +481,15 @@ impl Leases {
         out: &mut Vec<Effect>,
     ) {
         let shard = &mut self.shards[id as usize];
-        let (Some((sequence, requested_at)), true) = (shard.opening, shard.link == Some(serial))
+        let (Some((sequence, requested_at)), true) =
+            (shard.pending_open, shard.link == Some(serial))
         else {
             return;
         };
-        if sequence != opened.sequence && !planted(Bug::AnyOpen) {
+        if sequence != opened.sequence && !planted(Bug::AcceptsStaleOpenResponse) {
             return;
         }
-        shard.opening = None;
+        shard.pending_open = None;
         shard.was_open = true;
         shard.session = Some(opened.session);
         shard.delivery_nodes = opened.delivery_nodes;
@@ -489,14 +502,14 @@ impl Leases {
             kept = opened.kept.len(),
             "lease session opened"
         );
-        let mut recalled = self.recovered.remove(&id).unwrap_or_default();
+        let mut recovered = self.recovered.remove(&id).unwrap_or_default();
         for kept in &opened.kept {
             let Some(item) = ItemId::from_wire(kept.item.as_ref()) else {
                 continue;
             };
             leased.adopt(item, kept.token, opened.session);
-            if let Some(at) = recalled.iter().position(|(known, _)| *known == item) {
-                let (_, if_lost) = recalled.swap_remove(at);
+            if let Some(at) = recovered.iter().position(|(known, _)| *known == item) {
+                let (_, if_lost) = recovered.swap_remove(at);
                 leased.begin_settle(item, any_delivered(&if_lost.results));
                 out.push(Effect::SettleRecovered(v1::SettleRequest {
                     token: kept.token,
@@ -506,7 +519,7 @@ impl Leases {
             } else if leased.get(item).is_none() {
                 // The item's results were rejected as stale while the session was opening, so no
                 // attempt is running.
-                leased.refuse(item, kept.token);
+                leased.record_refused_grant(item, kept.token);
                 out.push(Effect::Release {
                     shard: id,
                     item,
@@ -515,7 +528,7 @@ impl Leases {
                 });
             }
         }
-        for (item, if_lost) in recalled {
+        for (item, if_lost) in recovered {
             // A success counts regardless of who holds the lease now. The queue rejects the other
             // results as stale.
             if any_delivered(&if_lost.results) {
@@ -559,7 +572,7 @@ impl Leases {
                 ));
             }
             None => {
-                leased.refuse(item, probe.token);
+                leased.record_refused_grant(item, probe.token);
                 out.push(Effect::Release {
                     shard: id,
                     item,
@@ -572,7 +585,8 @@ impl Leases {
 }
 
 impl Leases {
-    /// Sets how many unsettled items each shard may lease to this node per lane of a destination.
+    /// Sets a destination's window: how many unsettled items each shard may lease to this node per
+    /// tenant and traffic class.
     pub fn set_window(&mut self, destination: &str, items: u32) {
         let before = self.windows.get(destination).copied();
         if before.unwrap_or(WINDOW_DEFAULT) == items {
@@ -591,7 +605,7 @@ impl Leases {
     }
 
     /// Asks the queue to lease no items for a destination during a backoff.
-    pub fn busy(&mut self, destination: &str, pause: Pause, now: Instant) {
+    pub fn start_backoff(&mut self, destination: &str, pause: Pause, now: Instant) {
         if self.backoffs.len() >= BACKOFFS_MAX && !self.backoffs.contains_key(destination) {
             self.prune(now);
         }
@@ -627,23 +641,27 @@ impl Leases {
 
     /// Periodically removes expired backoffs.
     fn prune_if_due(&mut self, now: Instant) {
-        if self.pruned.is_none_or(|last| now - last >= PRUNE_INTERVAL) {
+        if self
+            .last_pruned_at
+            .is_none_or(|last| now - last >= PRUNE_INTERVAL)
+        {
             self.prune(now);
         }
     }
 
     fn prune(&mut self, now: Instant) {
-        self.pruned = Some(now);
+        self.last_pruned_at = Some(now);
         self.backoffs.retain(|_, (until, _)| *until > now);
     }
 
-    /// Returns up to `room` pending hints for the queue node at `address`. The rest stay queued.
-    pub fn hints(&mut self, address: &str, room: usize, now: Instant) -> Vec<Effect> {
+    /// Returns up to `capacity` pending hints (window sizes, backoffs and lane pauses) for the
+    /// queue node at `address`. The rest stay queued.
+    pub fn take_hints(&mut self, address: &str, capacity: usize, now: Instant) -> Vec<Effect> {
         let mut out = Vec::new();
         let Some(link) = self.links.get_mut(address) else {
             return out;
         };
-        while out.len() < room {
+        while out.len() < capacity {
             let Some(hint) = link.hints.pop() else { break };
             let request = match hint {
                 Hint::Window(destination) => {
@@ -668,7 +686,7 @@ impl Leases {
                         lane: None,
                     })
                 }
-                // A new backoff may have started since.
+                // Skip the cancellation if a new backoff started after it was queued.
                 Hint::Free(destination) if self.backoffs.contains_key(&destination) => continue,
                 Hint::Free(destination) => Request::Busy(v1::DestinationBusy {
                     destination,
@@ -695,7 +713,7 @@ impl Leases {
         out: &mut Vec<Effect>,
     ) {
         let (id, leaving, outage_logged) = (number as u32, self.leaving, self.outage_logged());
-        let keepalive_every = self.keepalive_every;
+        let keepalive_interval = self.keepalive_interval;
         let shard = &mut self.shards[number];
         if let Some(session) = shard
             .session
@@ -709,10 +727,10 @@ impl Leases {
             shard.close();
         }
         if shard
-            .opening
+            .pending_open
             .is_some_and(|(_, since)| now - since >= OPEN_TIMEOUT)
         {
-            (shard.opening, shard.link) = (None, None);
+            (shard.pending_open, shard.link) = (None, None);
         }
         let Some(link) = shard
             .leader
@@ -722,25 +740,26 @@ impl Leases {
             return;
         };
         let address = shard.leader.clone().unwrap_or_default();
-        let waits = shard.retry_at.is_some_and(|at| now < at);
+        let retry_pending = shard.retry_at.is_some_and(|at| now < at);
         match (shard.session, shard.link == Some(link.serial)) {
-            (None, false) if leaving || waits || shard.recovered_results > 0 => {}
+            (None, false) if leaving || retry_pending || shard.recovered_results > 0 => {}
             (None, false) => {
-                self.last_open += 1;
+                self.last_open_sequence += 1;
                 let crashed_on = self.crashed_on.filter(|_| !shard.was_open);
                 let open = v1::OpenSession {
                     shard: id,
-                    holding: leased.past_dot(id),
-                    sequence: self.last_open,
+                    holding: leased.items_past_final_dot(id),
+                    sequence: self.last_open_sequence,
                     crashed_on: crashed_on.map(proto::ulid_bytes).unwrap_or_default(),
                 };
                 out.push(Effect::Send(address, Request::Open(open)));
-                (shard.link, shard.opening) = (Some(link.serial), Some((self.last_open, now)));
+                (shard.link, shard.pending_open) =
+                    (Some(link.serial), Some((self.last_open_sequence, now)));
             }
             (None, true) => {}
-            (Some(_), false) if waits => {}
+            (Some(_), false) if retry_pending => {}
             (Some(session), false) => {
-                let holding = leased.holding(id, session);
+                let holding = leased.items_in_session(id, session);
                 let reattach = v1::Reattach {
                     shard: id,
                     session,
@@ -755,7 +774,7 @@ impl Leases {
             (Some(session), true) => {
                 if shard
                     .last_keepalive
-                    .is_none_or(|last| now - last >= keepalive_every)
+                    .is_none_or(|last| now - last >= keepalive_interval)
                 {
                     out.push(Effect::Send(address, shard.keepalive(id, session, now)));
                 }
@@ -765,9 +784,10 @@ impl Leases {
 }
 
 impl Leases {
-    /// Parks a lane for `pause`, counted from when the shard's leader is told. `None` wakes it. The
-    /// latest call for a lane wins. Does nothing without a stream to that leader.
-    pub fn park(&mut self, lane: Lane, pause: Option<Pause>) {
+    /// Asks the shard's leader to stop leasing a lane's mail for `pause`, counted from when the
+    /// leader receives the request. `None` resumes leasing. The latest call for a lane wins. Does
+    /// nothing without a stream to that leader.
+    pub fn set_lane_pause(&mut self, lane: Lane, pause: Option<Pause>) {
         let shard = self.shards.get(lane.shard as usize);
         let leader = shard.and_then(|shard| shard.leader.as_ref());
         let Some(link) = leader.and_then(|leader| self.links.get_mut(leader)) else {
@@ -785,7 +805,7 @@ impl Leases {
 }
 
 impl Leases {
-    fn withdraw(
+    fn handle_withdraw(
         &self,
         shard: u32,
         request: &v1::Withdraw,
@@ -800,9 +820,10 @@ impl Leases {
             (Some(held), _) if held.token >= token || held.stage < Stage::Settling => {
                 held.withdrawn = true;
             }
-            // The withdrawal may have overtaken a handout whose body is still being read.
+            // The withdrawal may arrive before the leased item itself, whose body is still being
+            // read. Reject that lease grant in advance and release it.
             (_, Some(session)) => {
-                leased.refuse(item, token);
+                leased.record_refused_grant(item, token);
                 out.push(Effect::Release {
                     shard,
                     item,

@@ -1,8 +1,8 @@
-//! The steps that follow a delivery attempt: what is journaled before the queue is told, what is
-//! removed afterwards, and which leases are released.
+//! The steps that follow a delivery attempt: journaling results before they are sent to the queue,
+//! removing them afterwards, and releasing leases.
 //!
-//! Their order prevents duplicate delivery after a restart, so every driver must use these
-//! functions. Requests they return must be retried until the queue responds.
+//! The order of these steps prevents duplicate delivery after a restart, so all I/O code must use
+//! these functions. Requests they return must be retried until the queue responds.
 
 use std::fmt::Display;
 use std::ops::DerefMut;
@@ -76,7 +76,7 @@ pub enum SettleFollowUp {
     Over {
         /// Whether this was a journal result that blocked its shard's lease session
         /// ([`Leases::recovered_result_settled`]).
-        first: bool,
+        was_recovered: bool,
     },
 }
 
@@ -89,11 +89,12 @@ pub enum Admission {
     Released(Option<v1::SettleRequest>),
 }
 
-/// Decides on an item before it waits for a connection. A node that is `leaving` starts no attempt,
-/// and hands the item back at once so that another node need not wait for the lease to expire.
+/// Decides whether a leased item may wait for a connection. A node that is shutting down
+/// (`leaving`) starts no attempt, and releases the item at once so that another node need not wait
+/// for the lease to expire.
 pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
     match leaving && !planted(Bug::StartsWhileLeaving) {
-        true => Admission::Released(give_up(node, item, StopReason::Fenced)),
+        true => Admission::Released(abandon_attempt(node, item, StopReason::Fenced)),
         false => Admission::Admitted,
     }
 }
@@ -103,7 +104,7 @@ pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
 ///
 /// # Errors
 /// [`FinalDotError`]: the transaction must end without the dot.
-pub fn pass_dot<S: Stores>(
+pub fn prepare_final_dot<S: Stores>(
     node: &mut S,
     item: ItemId,
     if_lost: v1::SettleRequest,
@@ -114,7 +115,7 @@ pub fn pass_dot<S: Stores>(
         .pass_dot(item, now)
         .map_err(FinalDotError::Stop)?;
     let if_lost = with_grant(grant, if_lost);
-    if !planted(Bug::DotUnwritten) {
+    if !planted(Bug::FinalDotNotJournaled) {
         node.journal()
             .record_final_dot(&if_lost)
             .map_err(FinalDotError::Journal)?;
@@ -163,24 +164,23 @@ pub struct ShutdownRequests {
 
 /// Ends all attempts at shutdown, after connections are closed. An item past its final dot is never
 /// released, because another node would resend it immediately.
-pub fn leave(node: &mut impl Stores) -> ShutdownRequests {
-    let items = node.leased().before_dot().into_iter();
-    let handed_back = items
-        .filter_map(|item| give_up(node, item, StopReason::Fenced))
+pub fn prepare_shutdown(node: &mut impl Stores) -> ShutdownRequests {
+    let items = node.leased().items_before_final_dot().into_iter();
+    let releases = items
+        .filter_map(|item| abandon_attempt(node, item, StopReason::Fenced))
         .collect();
-    let items = node.leased().in_doubt().into_iter();
-    let in_doubt = items.filter_map(|item| end_in_doubt(node, item)).collect();
-    ShutdownRequests {
-        releases: handed_back,
-        in_doubt,
-    }
+    let items = node.leased().ambiguous_items().into_iter();
+    let in_doubt = items
+        .filter_map(|item| finish_in_doubt_attempt(node, item))
+        .collect();
+    ShutdownRequests { releases, in_doubt }
 }
 
 /// Prepares a further transaction in the same attempt. Marks the item as past its final dot and
 /// journals `results` (without token or session), so that a restart repeats no delivery.
 ///
 /// # Errors
-/// [`FinalDotError`]: settle the results known so far ([`finish`]).
+/// [`FinalDotError`]: settle the results known so far ([`finish_attempt`]).
 fn begin_next_transaction<S: Stores>(
     node: &mut S,
     item: ItemId,
@@ -201,13 +201,13 @@ fn begin_next_transaction<S: Stores>(
 /// is in doubt, even after a final dot.
 ///
 /// # Errors
-/// [`StopReason`]: no transaction may start ([`give_up`]).
+/// [`StopReason`]: no transaction may start ([`abandon_attempt`]).
 pub fn begin_next_host(
     node: &mut impl Stores,
     item: ItemId,
     now: Instant,
 ) -> Result<(), StopReason> {
-    forget(node, item);
+    remove_from_journal(node, item);
     let mut leased = node.leased();
     leased.requeue(item);
     leased.begin(item, now)
@@ -215,7 +215,7 @@ pub fn begin_next_host(
 
 /// Ends an attempt and returns its settle request. `results` has no token or session yet. Returns
 /// `None` if the item is no longer leased.
-pub fn finish(
+pub fn finish_attempt(
     node: &mut impl Stores,
     item: ItemId,
     results: v1::SettleRequest,
@@ -223,7 +223,7 @@ pub fn finish(
     let delivered = any_delivered(&results.results);
     let grant = node.leased().begin_settle(item, delivered);
     let Some(grant) = grant else {
-        forget(node, item);
+        remove_from_journal(node, item);
         return None;
     };
     Some(journal_results(node, with_grant(grant, results)))
@@ -234,7 +234,7 @@ pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1
     if let Some(item) = ItemId::from_wire(results.item.as_ref()) {
         let mut journal = node.journal();
         if journal.contains_item(item)
-            && !planted(Bug::ResultsUnwritten)
+            && !planted(Bug::ResultsNotJournaled)
             && let Err(error) = journal.record_results(&results)
         {
             tracing::error!(%item, %error, "the results are not in the journal: if this node dies now, the mail may be sent again");
@@ -246,13 +246,13 @@ pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1
 /// Settles an item whose connection was closed after the final dot, using its journaled results:
 /// possibly delivered, retry later. If its lease expired instead, another node would retry it
 /// immediately.
-pub fn end_in_doubt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRequest> {
-    let kept = node.journal().stored_results(item);
-    let Some(kept) = kept.filter(|_| !planted(Bug::DoubtHandedBack)) else {
+pub fn finish_in_doubt_attempt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRequest> {
+    let stored = node.journal().stored_results(item);
+    let Some(stored) = stored.filter(|_| !planted(Bug::ReleasesInDoubtItems)) else {
         // A final dot is always journaled first, so none was sent.
-        return give_up(node, item, StopReason::Fenced);
+        return abandon_attempt(node, item, StopReason::Fenced);
     };
-    let results = finish(node, item, kept)?;
+    let results = finish_attempt(node, item, stored)?;
     tracing::warn!(
         %item,
         "shutting down during a delivery: known results are settled; the other recipients are retried \
@@ -262,17 +262,17 @@ pub fn end_in_doubt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRe
 }
 
 /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
-pub fn give_up(
+pub fn abandon_attempt(
     node: &mut impl Stores,
     item: ItemId,
     stop: StopReason,
 ) -> Option<v1::SettleRequest> {
-    forget(node, item);
+    remove_from_journal(node, item);
     if stop == StopReason::Revoked {
         tracing::info!(%item, "the item was taken back by the queue");
     }
     let (shard, token, session) = node.leased().give_up(item, stop)?;
-    Some(release(shard, item, (token, session)))
+    Some(release_request(shard, item, (token, session)))
 }
 
 /// Handles the queue's response to a settle or release request.
@@ -280,7 +280,9 @@ pub fn handle_settle_response(
     node: &mut impl Stores,
     request: v1::SettleRequest,
 ) -> SettleFollowUp {
-    let over = SettleFollowUp::Over { first: false };
+    let over = SettleFollowUp::Over {
+        was_recovered: false,
+    };
     let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
         return over;
     };
@@ -288,23 +290,25 @@ pub fn handle_settle_response(
         node.leased().released(item);
         return over;
     }
-    let answered = node.leased().settled(item, request.token);
-    match answered {
+    let ack = node.leased().handle_settle_ack(item, request.token);
+    match ack {
         SettleAck::Regranted { token, session } => {
             SettleFollowUp::Resettle(Box::new(with_grant((token, session), request)))
         }
         // The item's journal entry belongs to the current attempt.
         SettleAck::Stale => over,
         SettleAck::Over => {
-            forget(node, item);
+            remove_from_journal(node, item);
             let first = node.leased().finish_recovered(item);
-            SettleFollowUp::Over { first }
+            SettleFollowUp::Over {
+                was_recovered: first,
+            }
         }
     }
 }
 
 /// Removes an item from the journal, logging any failure.
-pub fn forget(node: &mut impl Stores, item: ItemId) {
+pub fn remove_from_journal(node: &mut impl Stores, item: ItemId) {
     if let Err(error) = node.journal().remove_item(item) {
         tracing::warn!(%item, %error, "the journal keeps a settled item; a restart will settle it once more");
     }
@@ -338,7 +342,11 @@ pub fn restore_journal(
 }
 
 /// Builds a request that releases a lease. No attempt is counted and the item is due immediately.
-pub fn release(shard: u32, item: ItemId, (token, session): (u64, u64)) -> v1::SettleRequest {
+pub fn release_request(
+    shard: u32,
+    item: ItemId,
+    (token, session): (u64, u64),
+) -> v1::SettleRequest {
     v1::SettleRequest {
         shard,
         item: Some(item.to_wire()),

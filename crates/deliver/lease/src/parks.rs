@@ -1,8 +1,8 @@
-//! Lane parking. A node that holds enough of a tenant's mail for a destination asks one shard to
-//! stop leasing more.
+//! Pausing (parking) a lane, which is one tenant's mail of one class for one destination. A node
+//! that holds enough of that mail asks one shard to stop leasing more.
 //!
-//! Unlike a backoff, a park is sent once and not remembered. The queue drops it when the stream
-//! closes, and a node that is still full then parks the lane again.
+//! Unlike a backoff, a pause is sent once and not remembered. The queue drops it when the stream
+//! closes, and a node that is still full then pauses the lane again.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use proto::v1;
 
 use crate::Pause;
 
-/// Maximum unsent parks per stream. Matches the queue's limit per lease session.
+/// Maximum number of unsent requests to pause leasing for a lane, per stream. Matches the queue's
+/// limit per lease session.
 pub(super) const PENDING_PARKS_MAX: usize = 100_000;
 
 /// One tenant's mail of one class for one destination, on one shard.
@@ -22,12 +23,12 @@ pub struct Lane {
     pub destination: Arc<str>,
     /// The tenant that owns the mail.
     pub tenant: Arc<str>,
-    /// The traffic class, as named in handouts.
+    /// The traffic class, as the queue names it when leasing an item.
     pub class: Arc<str>,
 }
 
 impl Lane {
-    /// Builds the request that parks or wakes this lane.
+    /// Builds the request that pauses leasing for this lane, or resumes it if `pause` is `None`.
     pub(super) fn to_busy_hint(&self, pause: Option<Pause>) -> v1::DestinationBusy {
         let ms = pause.as_ref().map_or(0, |pause| pause.duration.as_millis());
         v1::DestinationBusy {

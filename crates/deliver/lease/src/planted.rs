@@ -7,37 +7,37 @@ pub enum Mutation {
     /// Final dots are sent although the leader has stopped responding.
     NoFence,
     /// A keepalive counts from when its response arrived instead of when it was sent.
-    ProvedByAnswer,
+    KeepaliveCountedFromResponse,
     /// The response to any `OpenSession` is accepted, not only to the latest.
-    AnyOpen,
+    AcceptsStaleOpenResponse,
     /// A lease grant is forgotten as soon as it is settled or released.
     ForgetsGrants,
     /// Revoked items are still sent.
     RevokeIgnored,
-    /// An item of a former lease session is sent under the one that lives.
-    AnySession,
+    /// An item leased under an ended lease session is sent under the current session.
+    SendsUnderWrongSession,
     /// A settle response for an earlier attempt ends the current one.
-    EndsNextAttempt,
+    StaleSettleEndsCurrentAttempt,
     /// Items past their final dot are not claimed when opening a new lease session.
-    ClaimsNothing,
+    PastDotItemsNotClaimed,
     /// A final dot is sent without being journaled.
-    DotUnwritten,
+    FinalDotNotJournaled,
     /// Results are sent to the queue without being journaled.
-    ResultsUnwritten,
+    ResultsNotJournaled,
     /// Items past their final dot are released at shutdown.
-    DoubtHandedBack,
+    ReleasesInDoubtItems,
     /// A partially delivered item is released.
-    PartHandedBack,
+    ReleasesPartlyDeliveredItem,
     /// A delivery node that is leaving starts an attempt.
     StartsWhileLeaving,
-    /// Two messages share a signature.
-    SignatureOfAnyMessage,
-    /// Items of two tenants share a signature.
-    SignatureOfAnyTenant,
-    /// Items with and without a principal share a signature.
-    SignatureWithoutPrincipal,
+    /// Two different messages share a DKIM signature.
+    SignatureSharedAcrossMessages,
+    /// Queue items of two different tenants share a DKIM signature.
+    SignatureSharedAcrossTenants,
+    /// Queue items with and without an authenticated principal share a DKIM signature.
+    SignatureIgnoresPrincipal,
     /// Next hops that rewrite different header fields get the same signature.
-    SignatureOfAnyForm,
+    SignatureIgnoresRewrittenFields,
 }
 
 #[cfg(feature = "planted-bugs")]

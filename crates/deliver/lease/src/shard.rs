@@ -18,11 +18,11 @@ pub(super) struct Shard {
     pub(super) session: Option<u64>,
     /// Sequence number and send time of the latest `OpenSession`. Only its response counts, because
     /// it ends any session opened by an earlier request, whichever commits first.
-    pub(super) opening: Option<(u64, Instant)>,
+    pub(super) pending_open: Option<(u64, Instant)>,
     pub(super) retry_at: Option<Instant>,
     pub(super) sequence: u64,
     pub(super) last_keepalive: Option<Instant>,
-    pub(super) unanswered: VecDeque<(u64, Instant)>,
+    pub(super) pending_keepalives: VecDeque<(u64, Instant)>,
     /// Number of journal results that must be settled before a lease session is opened.
     pub(super) recovered_results: usize,
     /// Number of delivery nodes, as last reported by the shard's leader, or 0 if unknown.
@@ -35,7 +35,7 @@ impl Shard {
     pub(super) fn keepalive(&mut self, id: u32, session: u64, now: Instant) -> Request {
         self.sequence += 1;
         self.last_keepalive = Some(now);
-        self.unanswered.push_back((self.sequence, now));
+        self.pending_keepalives.push_back((self.sequence, now));
         Request::Keepalive(v1::Keepalive {
             shard: id,
             session,
@@ -44,7 +44,12 @@ impl Shard {
     }
 
     pub(super) fn close(&mut self) {
-        (self.session, self.link, self.opening, self.last_keepalive) = (None, None, None, None);
-        self.unanswered.clear();
+        (
+            self.session,
+            self.link,
+            self.pending_open,
+            self.last_keepalive,
+        ) = (None, None, None, None);
+        self.pending_keepalives.clear();
     }
 }

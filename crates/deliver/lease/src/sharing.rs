@@ -8,8 +8,9 @@ use proto::v1;
 
 use crate::planted::{Mutation as Bug, planted};
 
-/// Items with equal scopes share their signatures. The tenant selects the keys, and any of its
-/// principals may use them, so the principal's name does not matter.
+/// The key under which DKIM signatures are shared: queue items with equal scopes use the same
+/// signatures. The tenant selects the keys, and any of its principals may use them, so the
+/// principal's name does not matter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SignatureScope {
     message: Ulid,
@@ -18,7 +19,7 @@ pub struct SignatureScope {
 }
 
 impl SignatureScope {
-    /// Returns the scope for a handout of `message`.
+    /// Returns the signature-sharing scope for a leased item of `message`.
     pub fn for_handout(message: Ulid, handout: &v1::Handout) -> SignatureScope {
         let facts = handout.message.as_ref();
         let mut scope = SignatureScope {
@@ -26,13 +27,13 @@ impl SignatureScope {
             tenant: facts.map_or_else(String::new, |facts| facts.tenant.clone()),
             has_principal: facts.is_some_and(|facts| facts.has_principal),
         };
-        if planted(Bug::SignatureOfAnyMessage) {
+        if planted(Bug::SignatureSharedAcrossMessages) {
             scope.message = Ulid::from_parts(0, 0);
         }
-        if planted(Bug::SignatureOfAnyTenant) {
+        if planted(Bug::SignatureSharedAcrossTenants) {
             scope.tenant.clear();
         }
-        scope.has_principal |= planted(Bug::SignatureWithoutPrincipal);
+        scope.has_principal |= planted(Bug::SignatureIgnoresPrincipal);
         scope
     }
 }
@@ -40,15 +41,17 @@ impl SignatureScope {
 /// Header fields that no signature covers, because the next hop writes them itself.
 pub type RewrittenFields = Arc<[Arc<str>]>;
 
-/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms
-/// differ only in [`RewrittenFields`].
+/// The DKIM signatures shared by the items of one message and tenant. A signed message is converted
+/// the same way for all next hops, so its signatures differ only in the excluded
+/// [`RewrittenFields`].
 #[derive(Debug, Default)]
 pub struct SignatureForms<T>(Vec<(RewrittenFields, Arc<T>)>);
 
 impl<T: Default> SignatureForms<T> {
-    /// Returns the slot for the signature that omits these fields, creating it on first use.
+    /// Returns the shared cache entry for the signature that omits the `rewritten` header fields,
+    /// creating it on first use.
     pub fn slot_excluding(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
-        let any = planted(Bug::SignatureOfAnyForm);
+        let any = planted(Bug::SignatureIgnoresRewrittenFields);
         if let Some((_, known)) = self.0.iter().find(|(fields, _)| fields == rewritten || any) {
             return known.clone();
         }

@@ -3,14 +3,14 @@
 
 use super::*;
 use crate::FENCE_TIMEOUT;
-use crate::leased::tests::{handout, item, now};
+use crate::leased::tests::{handout, item_id, now};
 use crate::{Pause, PauseCause};
 
-mod given_back;
 mod parks;
+mod release;
 
-const QUEUE: &str = "10.0.0.1:7100";
-const OTHER: &str = "10.0.0.2:7100";
+const QUEUE_ADDRESS: &str = "10.0.0.1:7100";
+const OTHER_QUEUE_ADDRESS: &str = "10.0.0.2:7100";
 
 fn pause(time: Duration) -> Pause {
     Pause {
@@ -40,15 +40,15 @@ impl Harness {
 
     /// Creates a node with lease session 5 open on shard 0.
     fn open() -> Harness {
-        let mut world = Harness::new();
-        world.set_leader(QUEUE);
-        assert_eq!(world.link(QUEUE), ["open []"]);
-        assert_eq!(world.receive(opened(5, &[])), ["credit"]);
-        world
+        let mut harness = Harness::new();
+        harness.set_leader(QUEUE_ADDRESS);
+        assert_eq!(harness.link(QUEUE_ADDRESS), ["open []"]);
+        assert_eq!(harness.receive(opened(5, &[])), ["credit"]);
+        harness
     }
 
     fn set_leader(&mut self, address: &str) -> Vec<String> {
-        self.leases.topology(&[(0, Some(address.into()))], 1)
+        self.leases.set_topology(&[(0, Some(address.into()))], 1)
     }
 
     fn link(&mut self, address: &str) -> Vec<String> {
@@ -57,7 +57,7 @@ impl Harness {
     }
 
     fn hints(&mut self, room: usize) -> Vec<String> {
-        let hints = self.leases.hints(QUEUE, room, self.now);
+        let hints = self.leases.take_hints(QUEUE_ADDRESS, room, self.now);
         hints.iter().map(describe_effect).collect()
     }
 
@@ -137,12 +137,12 @@ fn describe_effect(effect: &Effect) -> String {
 
 /// Builds the response to the first `OpenSession`.
 fn opened(session: u64, kept: &[(u32, u64)]) -> Event {
-    answered(1, session, kept)
+    session_opened_event(1, session, kept)
 }
 
-fn answered(sequence: u64, session: u64, kept: &[(u32, u64)]) -> Event {
+fn session_opened_event(sequence: u64, session: u64, kept: &[(u32, u64)]) -> Event {
     let kept = kept.iter().map(|(number, token)| v1::HeldItem {
-        item: Some(item(*number).to_wire()),
+        item: Some(item_id(*number).to_wire()),
         token: *token,
         past_dot: true,
     });
@@ -155,7 +155,7 @@ fn answered(sequence: u64, session: u64, kept: &[(u32, u64)]) -> Event {
     })
 }
 
-fn work(number: u32, token: u64) -> Event {
+fn handout_event(number: u32, token: u64) -> Event {
     Event::Handout(handout(number, token, 5, &[0]))
 }
 
@@ -171,24 +171,34 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn fence_timeout_ends_session_permanently() {
-    let mut world = Harness::open();
-    assert_eq!(world.receive(work(1, 7)), ["work 1@7"]);
-    assert_eq!(world.receive(work(2, 7)), ["work 2@7"]);
-    world.leased.begin(item(1), world.now).expect("live");
-    world.leased.pass_dot(item(1), world.now).expect("live");
+    let mut harness = Harness::open();
+    assert_eq!(harness.receive(handout_event(1, 7)), ["work 1@7"]);
+    assert_eq!(harness.receive(handout_event(2, 7)), ["work 2@7"]);
+    harness.leased.begin(item_id(1), harness.now).expect("live");
+    harness
+        .leased
+        .pass_dot(item_id(1), harness.now)
+        .expect("live");
     for sequence in 1..=3 {
-        assert_eq!(world.advance(5 * SECOND), [format!("keepalive {sequence}")]);
+        assert_eq!(
+            harness.advance(5 * SECOND),
+            [format!("keepalive {sequence}")]
+        );
     }
     // Only items past their final dot are claimed when opening a new lease session.
-    assert_eq!(world.advance(5 * SECOND), ["open [1@7!]"]);
-    assert!(world.leased.begin(item(2), world.now).is_err());
+    assert_eq!(harness.advance(5 * SECOND), ["open [1@7!]"]);
+    assert!(harness.leased.begin(item_id(2), harness.now).is_err());
     // A response to an old keepalive does not revive the session.
-    assert!(world.receive(kept(3)).is_empty());
-    assert!(world.leased.begin(item(2), world.now).is_err());
-    assert!(!world.leases.ready());
-    assert!(world.receive(answered(2, 9, &[(1, 11)])).is_empty());
+    assert!(harness.receive(kept(3)).is_empty());
+    assert!(harness.leased.begin(item_id(2), harness.now).is_err());
+    assert!(!harness.leases.is_ready());
+    assert!(
+        harness
+            .receive(session_opened_event(2, 9, &[(1, 11)]))
+            .is_empty()
+    );
     assert_eq!(
-        world.leased.begin_settle(item(1), true),
+        harness.leased.begin_settle(item_id(1), true),
         Some((11, 9)),
         "settled under the new token"
     );
@@ -196,16 +206,16 @@ fn fence_timeout_ends_session_permanently() {
 
 #[test]
 fn keepalive_counts_from_send_time() {
-    let mut world = Harness::open();
-    world.advance(5 * SECOND);
-    world.advance(5 * SECOND);
+    let mut harness = Harness::open();
+    harness.advance(5 * SECOND);
+    harness.advance(5 * SECOND);
     // The response to the first keepalive arrives late.
-    world.receive(kept(1));
-    world.now += 14 * SECOND;
-    assert!(world.leased.live_session(0, world.now).is_some());
-    world.now += SECOND;
+    harness.receive(kept(1));
+    harness.now += 14 * SECOND;
+    assert!(harness.leased.live_session(0, harness.now).is_some());
+    harness.now += SECOND;
     assert_eq!(
-        world.leased.live_session(0, world.now),
+        harness.leased.live_session(0, harness.now),
         None,
         "twenty seconds after the first was sent"
     );
@@ -213,128 +223,145 @@ fn keepalive_counts_from_send_time() {
 
 #[test]
 fn session_reattaches_to_new_leader_with_leased_items() {
-    let mut world = Harness::open();
-    world.receive(work(1, 7));
-    world.receive(work(2, 8));
-    world.leased.begin(item(2), world.now).expect("live");
-    world.leased.pass_dot(item(2), world.now).expect("live");
-    assert_eq!(world.set_leader(OTHER), [OTHER]);
+    let mut harness = Harness::open();
+    harness.receive(handout_event(1, 7));
+    harness.receive(handout_event(2, 8));
+    harness.leased.begin(item_id(2), harness.now).expect("live");
+    harness
+        .leased
+        .pass_dot(item_id(2), harness.now)
+        .expect("live");
+    assert_eq!(
+        harness.set_leader(OTHER_QUEUE_ADDRESS),
+        [OTHER_QUEUE_ADDRESS]
+    );
     assert!(
-        world.advance(SECOND).is_empty(),
+        harness.advance(SECOND).is_empty(),
         "without a stream there is nobody to tell"
     );
     assert_eq!(
-        world.link(OTHER),
+        harness.link(OTHER_QUEUE_ADDRESS),
         ["reattach 5 [1@7 2@8!]", "keepalive 1", "credit"]
     );
     // After `NotLeader`, the request is retried shortly.
     assert!(
-        world
+        harness
             .receive(Event::NotLeader(v1::NotLeader::default()))
             .is_empty()
     );
     assert_eq!(
-        world.advance(RETRY_AFTER),
+        harness.advance(RETRY_AFTER),
         ["reattach 5 [1@7 2@8!]", "keepalive 2"]
     );
-    // The leader resends a handout. An item that is already leased is not started twice.
-    assert_eq!(world.receive(work(1, 7)), ["credit 1"]);
-    assert_eq!(world.receive(work(3, 9)), ["work 3@9"]);
+    // The leader resends a leased item. The node must not start the item twice.
+    assert_eq!(harness.receive(handout_event(1, 7)), ["credit 1"]);
+    assert_eq!(harness.receive(handout_event(3, 9)), ["work 3@9"]);
 }
 
 /// A leader is paused (SIGSTOP) between committing a grant and sending it. Its successor leases the
 /// item, which is delivered and settled. The old leader then resumes and sends the handout too.
 #[test]
 fn handouts_from_deposed_leader_are_ignored() {
-    let mut world = Harness::open();
-    let old = world.link;
-    world.set_leader(OTHER);
-    world.link(OTHER);
-    assert_eq!(world.receive(work(1, 7)), ["work 1@7"]);
-    world.leased.begin_settle(item(1), true);
-    world.leased.settled(item(1), 7);
-    assert_eq!(world.advance(SECOND), ["credit 1"]);
-    let new = std::mem::replace(&mut world.link, old);
-    assert!(world.receive(work(1, 7)).is_empty(), "settled");
-    assert!(world.receive(work(2, 8)).is_empty(), "never seen before");
-    world.link = new;
-    assert_eq!(world.receive(work(2, 8)), ["work 2@8"], "the successor's");
+    let mut harness = Harness::open();
+    let old = harness.link;
+    harness.set_leader(OTHER_QUEUE_ADDRESS);
+    harness.link(OTHER_QUEUE_ADDRESS);
+    assert_eq!(harness.receive(handout_event(1, 7)), ["work 1@7"]);
+    harness.leased.begin_settle(item_id(1), true);
+    harness.leased.handle_settle_ack(item_id(1), 7);
+    assert_eq!(harness.advance(SECOND), ["credit 1"]);
+    let new = std::mem::replace(&mut harness.link, old);
+    assert!(harness.receive(handout_event(1, 7)).is_empty(), "settled");
+    assert!(
+        harness.receive(handout_event(2, 8)).is_empty(),
+        "never seen before"
+    );
+    harness.link = new;
+    assert_eq!(
+        harness.receive(handout_event(2, 8)),
+        ["work 2@8"],
+        "the successor's"
+    );
 }
 
 #[test]
 fn finished_grant_is_not_delivered_again() {
-    let mut world = Harness::open();
-    world.receive(work(1, 7));
-    world.leased.begin_settle(item(1), false);
-    world.leased.settled(item(1), 7);
-    assert_eq!(world.receive(work(1, 7)), ["credit 2"]);
-    assert_eq!(world.receive(work(1, 6)), ["credit 1"]);
-    assert_eq!(world.receive(work(1, 9)), ["work 1@9"], "the next attempt");
+    let mut harness = Harness::open();
+    harness.receive(handout_event(1, 7));
+    harness.leased.begin_settle(item_id(1), false);
+    harness.leased.handle_settle_ack(item_id(1), 7);
+    assert_eq!(harness.receive(handout_event(1, 7)), ["credit 2"]);
+    assert_eq!(harness.receive(handout_event(1, 6)), ["credit 1"]);
+    assert_eq!(
+        harness.receive(handout_event(1, 9)),
+        ["work 1@9"],
+        "the next attempt"
+    );
 }
 
 #[test]
-fn a_session_that_the_queue_ended_is_replaced() {
-    let mut world = Harness::open();
-    world.receive(work(1, 7));
+fn session_ended_by_queue_is_reopened() {
+    let mut harness = Harness::open();
+    harness.receive(handout_event(1, 7));
     let ended = Event::Ended(v1::SessionEnded {
         session: 5,
         reason: "expired".into(),
     });
-    assert!(world.receive(ended.clone()).is_empty());
-    assert!(world.leased.begin(item(1), world.now).is_err());
-    assert_eq!(world.advance(RETRY_AFTER), ["open []"]);
-    // An in-flight handout of the dead session is released.
-    assert_eq!(world.receive(work(2, 8)), ["release 2@8"]);
+    assert!(harness.receive(ended.clone()).is_empty());
+    assert!(harness.leased.begin(item_id(1), harness.now).is_err());
+    assert_eq!(harness.advance(RETRY_AFTER), ["open []"]);
+    // An item that was leased under the ended session and arrives late is released.
+    assert_eq!(harness.receive(handout_event(2, 8)), ["release 2@8"]);
 }
 
 #[test]
 fn only_latest_open_session_response_counts() {
-    let mut world = Harness::new();
-    world.set_leader(QUEUE);
-    assert_eq!(world.link(QUEUE), ["open []"]);
+    let mut harness = Harness::new();
+    harness.set_leader(QUEUE_ADDRESS);
+    assert_eq!(harness.link(QUEUE_ADDRESS), ["open []"]);
     // The request times out and is resent. The first commits late, and its session is ended by the
     // second.
-    assert_eq!(world.advance(Duration::from_secs(10)), ["open []"]);
-    assert!(world.receive(answered(1, 5, &[])).is_empty());
-    assert!(!world.leases.ready(), "session 5 is void");
+    assert_eq!(harness.advance(Duration::from_secs(10)), ["open []"]);
+    assert!(harness.receive(session_opened_event(1, 5, &[])).is_empty());
+    assert!(!harness.leases.is_ready(), "session 5 is void");
     assert_eq!(
-        world.receive(Event::Handout(handout(1, 7, 5, &[0]))),
+        harness.receive(Event::Handout(handout(1, 7, 5, &[0]))),
         ["release 1@7"],
         "nothing is sent under it"
     );
-    assert_eq!(world.receive(answered(2, 6, &[])), ["credit"]);
+    assert_eq!(harness.receive(session_opened_event(2, 6, &[])), ["credit"]);
     assert_eq!(
-        world.receive(Event::Handout(handout(1, 8, 6, &[0]))),
+        harness.receive(Event::Handout(handout(1, 8, 6, &[0]))),
         ["work 1@8"]
     );
 }
 
 #[test]
 fn failed_open_session_is_retried() {
-    let mut world = Harness::new();
-    world.set_leader(QUEUE);
-    assert_eq!(world.link(QUEUE), ["open []"]);
+    let mut harness = Harness::new();
+    harness.set_leader(QUEUE_ADDRESS);
+    assert_eq!(harness.link(QUEUE_ADDRESS), ["open []"]);
     let failed = |sequence| {
         Event::NotOpened(v1::SessionNotOpened {
             sequence,
             leader_address: String::new(),
         })
     };
-    assert!(world.receive(failed(1)).is_empty());
-    assert_eq!(world.advance(RETRY_AFTER), ["open []"]);
-    assert!(world.receive(failed(1)).is_empty(), "an old refusal");
+    assert!(harness.receive(failed(1)).is_empty());
+    assert_eq!(harness.advance(RETRY_AFTER), ["open []"]);
+    assert!(harness.receive(failed(1)).is_empty(), "an old refusal");
     assert!(
-        world.advance(RETRY_AFTER).is_empty(),
+        harness.advance(RETRY_AFTER).is_empty(),
         "the second is still open"
     );
-    assert_eq!(world.receive(answered(2, 6, &[])), ["credit"]);
+    assert_eq!(harness.receive(session_opened_event(2, 6, &[])), ["credit"]);
 }
 
 #[test]
 fn journal_results_are_settled_before_session_opens() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let if_lost = |number: u32| v1::SettleRequest {
-        item: Some(item(number).to_wire()),
+        item: Some(item_id(number).to_wire()),
         token: 3,
         ..Default::default()
     };
@@ -347,41 +374,44 @@ fn journal_results_are_settled_before_session_opens() {
         ..if_lost(3)
     };
     for (number, if_lost) in [(1, if_lost(1)), (2, if_lost(2)), (3, partly)] {
-        world
+        harness
             .leased
-            .restore(item(number), &if_lost, crate::leased::Stage::PastDot);
-        world.leases.add_recovered_item(0, item(number), if_lost);
+            .restore(item_id(number), &if_lost, crate::leased::Stage::PastDot);
+        harness
+            .leases
+            .add_recovered_item(0, item_id(number), if_lost);
     }
-    world.leases.add_recovered_result(0);
-    world.set_leader(QUEUE);
+    harness.leases.add_recovered_result(0);
+    harness.set_leader(QUEUE_ADDRESS);
     assert!(
-        world.link(QUEUE).is_empty(),
+        harness.link(QUEUE_ADDRESS).is_empty(),
         "the journal's results go first"
     );
-    world.leases.recovered_result_settled(0);
-    assert_eq!(world.advance(SECOND), ["open [1@3! 2@3! 3@3!]"]);
-    // The queue kept one item and freed the others long ago. A success is still reported.
+    harness.leases.recovered_result_settled(0);
+    assert_eq!(harness.advance(SECOND), ["open [1@3! 2@3! 3@3!]"]);
+    // The new session keeps only item 2; the other leases expired. Item 3's successful delivery is
+    // still settled.
     assert_eq!(
-        world.receive(opened(5, &[(2, 9)])),
+        harness.receive(opened(5, &[(2, 9)])),
         ["recalled @9", "forgotten 1", "recalled @3", "credit"]
     );
 }
 
 #[test]
 fn items_from_closed_stream_are_charged_to_new_stream() {
-    let mut world = Harness::open();
-    world.receive(work(1, 7));
-    world.leased.begin_settle(item(1), true);
-    world.leased.settled(item(1), 7);
-    assert_eq!(world.advance(SECOND), ["credit 1"]);
+    let mut harness = Harness::open();
+    harness.receive(handout_event(1, 7));
+    harness.leased.begin_settle(item_id(1), true);
+    harness.leased.handle_settle_ack(item_id(1), 7);
+    assert_eq!(harness.advance(SECOND), ["credit 1"]);
     for number in 2..=4 {
-        world.receive(work(number, 8));
+        harness.receive(handout_event(number, 8));
     }
     for sequence in 1..=3 {
-        let old = world.link;
-        world.leases.link_down(QUEUE, old);
+        let old = harness.link;
+        harness.leases.link_down(QUEUE_ADDRESS, old);
         assert_eq!(
-            world.link(QUEUE),
+            harness.link(QUEUE_ADDRESS),
             [
                 "reattach 5 [2@8 3@8 4@8]".to_string(),
                 format!("keepalive {sequence}"),
@@ -390,101 +420,109 @@ fn items_from_closed_stream_are_charged_to_new_stream() {
             "however often the stream breaks"
         );
     }
-    world.leased.begin_settle(item(2), true);
-    world.leased.settled(item(2), 8);
-    assert_eq!(world.advance(SECOND), ["credit 1"], "on the stream of now");
+    harness.leased.begin_settle(item_id(2), true);
+    harness.leased.handle_settle_ack(item_id(2), 8);
+    assert_eq!(
+        harness.advance(SECOND),
+        ["credit 1"],
+        "on the stream of now"
+    );
 }
 
 #[test]
 fn hints_are_sent_last_and_within_stream_capacity() {
-    let mut world = Harness::open();
-    world.leases.set_window("d.example", 64);
-    world.leases.set_window("d.example", 64);
-    world
+    let mut harness = Harness::open();
+    harness.leases.set_window("d.example", 64);
+    harness.leases.set_window("d.example", 64);
+    harness
         .leases
-        .busy("dead.example", pause(10 * SECOND), world.now);
+        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
     assert_eq!(
-        world.hints(9),
+        harness.hints(9),
         ["window d.example 64", "busy dead.example 10000"]
     );
-    world.now += 4 * SECOND;
+    harness.now += 4 * SECOND;
     assert_eq!(
-        world.link(QUEUE),
+        harness.link(QUEUE_ADDRESS),
         ["reattach 5 []", "keepalive 1", "credit"]
     );
-    assert_eq!(world.hints(0), [""; 0]);
-    assert_eq!(world.hints(1), ["window d.example 64"]);
-    assert_eq!(world.hints(1), ["busy dead.example 6000"]);
-    assert_eq!(world.hints(1), [""; 0]);
+    assert_eq!(harness.hints(0), [""; 0]);
+    assert_eq!(harness.hints(1), ["window d.example 64"]);
+    assert_eq!(harness.hints(1), ["busy dead.example 6000"]);
+    assert_eq!(harness.hints(1), [""; 0]);
     // A window reset to the default is sent once and then forgotten.
-    world.leases.set_window("d.example", WINDOW_DEFAULT);
-    assert_eq!(world.hints(9), ["window d.example 20"]);
-    world.now += 10 * SECOND;
-    world.link(QUEUE);
-    assert_eq!(world.hints(9), [""; 0]);
+    harness.leases.set_window("d.example", WINDOW_DEFAULT);
+    assert_eq!(harness.hints(9), ["window d.example 20"]);
+    harness.now += 10 * SECOND;
+    harness.link(QUEUE_ADDRESS);
+    assert_eq!(harness.hints(9), [""; 0]);
 }
 
 #[test]
 fn backoff_is_resent_to_new_session() {
-    let mut world = Harness::new();
-    world.set_leader(QUEUE);
-    world.link(QUEUE);
-    let why = PauseCause::Asked;
-    let asked = Pause {
-        cause: why,
+    let mut harness = Harness::new();
+    harness.set_leader(QUEUE_ADDRESS);
+    harness.link(QUEUE_ADDRESS);
+    let cause = PauseCause::Asked;
+    let throttled = Pause {
+        cause,
         ..pause(SECOND)
     };
-    world.leases.busy("full.example", asked, world.now);
-    assert_eq!(world.hints(9), ["busy full.example 1000 answers"]);
-    world.now += SECOND;
-    world
+    harness
         .leases
-        .busy("dead.example", pause(10 * SECOND), world.now);
-    assert_eq!(world.hints(9), ["busy dead.example 10000"]);
-    world.receive(opened(5, &[]));
-    assert_eq!(world.hints(9), ["busy dead.example 10000"]);
+        .start_backoff("full.example", throttled, harness.now);
+    assert_eq!(harness.hints(9), ["busy full.example 1000 answers"]);
+    harness.now += SECOND;
+    harness
+        .leases
+        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
+    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
+    harness.receive(opened(5, &[]));
+    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
 }
 
 #[test]
 fn operator_retry_cancels_backoff() {
-    let mut world = Harness::open();
-    world
+    let mut harness = Harness::open();
+    harness
         .leases
-        .busy("dead.example", pause(10 * SECOND), world.now);
-    // The backoff hint may already be in flight.
-    assert_eq!(world.hints(9), ["busy dead.example 10000"]);
+        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
+    // Send the backoff hint first, so that the cancellation below has to undo it at the queue.
+    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
     let destinations = vec!["dead.example".to_owned()];
-    let asked = Event::TryNow(v1::TryNow { destinations });
-    assert_eq!(world.receive(asked), ["try dead.example now"]);
-    world.leases.end_backoff("dead.example");
-    assert_eq!(world.hints(9), ["busy dead.example 0"]);
+    let try_now = Event::TryNow(v1::TryNow { destinations });
+    assert_eq!(harness.receive(try_now), ["try dead.example now"]);
+    harness.leases.end_backoff("dead.example");
+    assert_eq!(harness.hints(9), ["busy dead.example 0"]);
     // A new backoff overrides the pending cancellation.
-    world.leases.end_backoff("dead.example");
-    world
+    harness.leases.end_backoff("dead.example");
+    harness
         .leases
-        .busy("dead.example", pause(10 * SECOND), world.now);
-    assert_eq!(world.hints(9), ["busy dead.example 10000"]);
+        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
+    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
 }
 
 #[test]
 fn expired_backoffs_are_pruned() {
-    let mut world = Harness::open();
+    let mut harness = Harness::open();
     for number in 0..100 {
         let destination = format!("d{number}.example");
-        world.leases.busy(&destination, pause(SECOND), world.now);
+        harness
+            .leases
+            .start_backoff(&destination, pause(SECOND), harness.now);
     }
-    world.advance(120 * SECOND);
-    assert!(world.leases.backoffs.is_empty());
+    harness.advance(120 * SECOND);
+    assert!(harness.leases.backoffs.is_empty());
 }
 
 #[test]
 fn draining_node_renews_sessions_but_opens_none() {
-    let mut world = Harness::open();
-    world.leases.leave();
-    assert!(!world.leases.ready());
-    assert_eq!(world.advance(5 * SECOND), ["keepalive 1"]);
+    let mut harness = Harness::open();
+    harness.leases.start_draining();
+    assert!(!harness.leases.is_ready());
+    assert_eq!(harness.advance(5 * SECOND), ["keepalive 1"]);
     assert!(
-        world.advance(FENCE_TIMEOUT).is_empty(),
+        harness.advance(FENCE_TIMEOUT).is_empty(),
         "no new lease session"
     );
 }

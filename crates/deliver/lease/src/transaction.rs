@@ -21,7 +21,7 @@ pub enum TransactionEnd {
     /// The next hop replied for every recipient.
     Answered {
         /// Whether some recipients need another transaction.
-        more: bool,
+        has_more_recipients: bool,
     },
 }
 
@@ -44,20 +44,23 @@ pub enum NextStep {
 /// Decides the next step. `results` covers every recipient of the attempt, including earlier
 /// transactions.
 pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> NextStep {
-    let untouched = !any_possibly_delivered(results) || planted(Bug::PartHandedBack);
+    let untouched = !any_possibly_delivered(results) || planted(Bug::ReleasesPartlyDeliveredItem);
     match ended {
         TransactionEnd::Stopped(stop) if untouched => NextStep::Release(stop),
         // A success counts regardless of who holds the lease now. The queue rejects the other
         // results if they are stale.
         TransactionEnd::Stopped(_) | TransactionEnd::Aborted => NextStep::Settle,
         TransactionEnd::Lost if untouched => NextStep::Reconnect,
-        TransactionEnd::Answered { more: true } => NextStep::NextTransaction,
-        TransactionEnd::Lost | TransactionEnd::Answered { more: false } => {
-            match should_try_next_host(results) {
-                true => NextStep::TryNextHost,
-                false => NextStep::Settle,
-            }
-        }
+        TransactionEnd::Answered {
+            has_more_recipients: true,
+        } => NextStep::NextTransaction,
+        TransactionEnd::Lost
+        | TransactionEnd::Answered {
+            has_more_recipients: false,
+        } => match should_try_next_host(results) {
+            true => NextStep::TryNextHost,
+            false => NextStep::Settle,
+        },
     }
 }
 
@@ -110,7 +113,9 @@ mod tests {
             ..result(v1::Verdict::Deferred, 0)
         };
         let stopped = TransactionEnd::Stopped(StopReason::Fenced);
-        let answered = TransactionEnd::Answered { more: false };
+        let answered = TransactionEnd::Answered {
+            has_more_recipients: false,
+        };
         let open = [later.clone(), later.clone()];
         assert_eq!(
             next_step(stopped, &open),
@@ -129,14 +134,18 @@ mod tests {
             ] {
                 assert_eq!(next_step(ended, &part), NextStep::Settle, "{ended:?}");
             }
-            let more = TransactionEnd::Answered { more: true };
+            let more = TransactionEnd::Answered {
+                has_more_recipients: true,
+            };
             assert_eq!(next_step(more, &part), NextStep::NextTransaction);
         }
     }
 
     #[test]
     fn local_rejection_tries_next_host() {
-        let answered = TransactionEnd::Answered { more: false };
+        let answered = TransactionEnd::Answered {
+            has_more_recipients: false,
+        };
         let ours = result(v1::Verdict::Failed, 0);
         assert_eq!(next_step(answered, &[ours]), NextStep::TryNextHost);
         let theirs = result(v1::Verdict::Failed, 550);

@@ -1,6 +1,6 @@
-//! Metrics of webhooks: `/metrics` and `docs/reference/metrics.md` show these texts.
+//! Descriptions of the webhook metrics, shown by `/metrics` and in `docs/reference/metrics.md`.
 
-/// Name, labels with their values, and meaning.
+/// A metric's name, its labels with their values, and its help text.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -42,10 +42,10 @@ pub const GAUGES: &[Metric] = &[
 
 /// Registers the metric descriptions with the installed recorder.
 pub fn describe_metrics() {
-    for (name, _, meaning) in COUNTERS {
-        metrics::describe_counter!(*name, *meaning);
+    for (name, _, help) in COUNTERS {
+        metrics::describe_counter!(*name, *help);
     }
-    for (name, _, meaning) in GAUGES {
-        metrics::describe_gauge!(*name, *meaning);
+    for (name, _, help) in GAUGES {
+        metrics::describe_gauge!(*name, *help);
     }
 }

@@ -29,10 +29,11 @@ use crate::signature::Signer;
 /// Maximum connections from one node to one receiver. Mail delivery shares the file descriptor
 /// limit.
 const CONNECTIONS_MAX: usize = 8;
-/// Minimum backoff, which another shard's success does not shorten.
+/// Minimum backoff after a failed webhook request. A successful request for another shard does not
+/// shorten it.
 const BACKOFF_FLOOR: Duration = Duration::from_secs(1);
 /// Minimum interval between log messages for a failing webhook. Metrics count every failure.
-const LOG_EVERY: Duration = Duration::from_secs(300);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(300);
 /// Bytes to reserve for the JSON of a typical event.
 const EVENT_BYTES: usize = 768;
 
@@ -68,7 +69,7 @@ impl Target {
             .iter()
             .chain(settings.pool_ca.as_deref().unwrap_or_default())
             .filter_map(|der| keys::Certificate::from_der(der));
-        let tls = TlsClients::trusting(tls_ca, ca.collect())?;
+        let tls = TlsClients::with_extra_certificates(tls_ca, ca.collect())?;
         Ok(Target {
             url,
             tls,
@@ -93,17 +94,19 @@ impl Target {
 struct EndpointState {
     idle: Vec<Connection>,
     paused_until: Option<Instant>,
-    logged: Option<Instant>,
-    /// The time of the oldest unsent event, or 0, by shard.
+    last_logged_at: Option<Instant>,
+    /// Unix time in milliseconds of each shard's oldest unsent event, or 0 if there is none. Keyed
+    /// by shard number.
     oldest_ms: BTreeMap<u32, u64>,
 }
 
 /// This node's connections, backoff state and metrics for one webhook.
 pub(crate) struct Endpoint {
-    /// `NAMESPACE/NAME`.
+    /// The webhook's name, as `NAMESPACE/NAME`.
     pub name: String,
     pub settings: Settings,
-    /// Start time in shards that have no cursor for this webhook.
+    /// Unix time in milliseconds from which to send events in shards that have no stored cursor for
+    /// this webhook.
     pub start_ms: u64,
     pub dead_letters: Counter,
     sent: Counter,
@@ -112,7 +115,7 @@ pub(crate) struct Endpoint {
     target: Result<Target, Arc<ConfigError>>,
     resolver: Resolver,
     proxies: Proxies,
-    permits: Semaphore,
+    connection_permits: Semaphore,
     succeeded: Notify,
     state: Mutex<EndpointState>,
 }
@@ -135,7 +138,7 @@ impl Endpoint {
             failures: counter!("postroad_webhook_failures_total", "sink" => name.clone()),
             lag: gauge!("postroad_webhook_lag_seconds", "sink" => name.clone()),
             target: Target::new(&settings, tls_ca).map_err(Arc::new),
-            permits: Semaphore::new(CONNECTIONS_MAX),
+            connection_permits: Semaphore::new(CONNECTIONS_MAX),
             succeeded: Notify::new(),
             state: Mutex::default(),
             name,
@@ -146,7 +149,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the webhook's event filter, or `None` if it is suspended or the history is off.
+    /// Returns the webhook's event filter, or `None` if the webhook is suspended or the event
+    /// history is disabled.
     pub fn filter(&self) -> Option<Filter> {
         let sink = &self.settings.sink;
         (self.settings.has_history && !sink.suspended).then(|| Filter {
@@ -166,11 +170,12 @@ impl Endpoint {
         }
     }
 
-    /// Posts at least one event. The same events and `pass` give the same `webhook-id`.
-    pub async fn post_events(&self, events: &[Arc<Event>], pass: u32) -> Outcome {
+    /// Posts a non-empty batch of events. The same events and `replay_id` (a random ID that changes
+    /// on replay) give the same `webhook-id` header.
+    pub async fn post_events(&self, events: &[Arc<Event>], replay_id: u32) -> Outcome {
         let count = events.len();
         let id = format!(
-            "{}_{}_{count}_{pass:08x}",
+            "{}_{}_{count}_{replay_id:08x}",
             events[0].id,
             events[count - 1].id
         );
@@ -196,8 +201,11 @@ impl Endpoint {
         self.failures.increment(1);
         let (mut state, now) = (self.state(), Instant::now());
         state.paused_until = state.paused_until.max(Some(now + outcome.pause));
-        if state.logged.is_none_or(|at| now >= at + LOG_EVERY) {
-            state.logged = Some(now);
+        if state
+            .last_logged_at
+            .is_none_or(|at| now >= at + FAILURE_LOG_INTERVAL)
+        {
+            state.last_logged_at = Some(now);
             // The response may quote mail addresses, so it stays out of the log.
             tracing::warn!(
                 sink = self.name,
@@ -212,7 +220,7 @@ impl Endpoint {
             .target
             .as_ref()
             .map_err(|error| PostError::Config(error.clone()))?;
-        let _permit = self.permits.acquire().await;
+        let _permit = self.connection_permits.acquire().await;
         let pooled = self.state().idle.pop().filter(Connection::is_reusable);
         if let Some(connection) = pooled {
             let request = target.request(id, body.clone())?;
@@ -243,8 +251,9 @@ impl Endpoint {
         Ok(outcome)
     }
 
-    /// Waits until every pause that the receiver asked for is over.
-    pub async fn ready(&self) {
+    /// Waits until any delay that the receiver requested (for example with `Retry-After`) has
+    /// passed.
+    pub async fn wait_until_unpaused(&self) {
         loop {
             let until = self.state().paused_until;
             match until {
@@ -268,7 +277,7 @@ impl Endpoint {
 
     /// Updates the lag metric with a shard's oldest unsent event (0: none), and closes old
     /// connections.
-    pub fn refresh(&self, shard: u32, oldest_ms: u64) {
+    pub fn update_lag_and_prune_connections(&self, shard: u32, oldest_ms: u64) {
         let mut state = self.state();
         state.idle.retain(Connection::is_reusable);
         state.oldest_ms.insert(shard, oldest_ms);

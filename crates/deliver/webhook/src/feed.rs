@@ -13,32 +13,32 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::stored::Shard;
 
-/// Events in one read of the shared reader.
+/// Maximum events per read by the reader that a shard's webhooks share.
 const PAGE_EVENTS: usize = 1_000;
 /// Number of recent events kept in memory: two pages, so a webhook can send one while the next
 /// arrives.
 const WINDOW_EVENTS: usize = 2 * PAGE_EVENTS;
-/// The pause after a read that reached the end. Without it, every message would cost a call to the
-/// queue.
+/// Delay after a read that reached the end of the event history. Without it, every message would
+/// cost a call to the queue.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a read waits at an idle shard.
+/// Long-poll timeout: how long a read waits for new events on an idle shard.
 const LONG_POLL: Duration = Duration::from_secs(20);
-/// The pause after a failed read.
+/// Delay before retrying a failed read of the event history.
 pub(crate) const READ_RETRY: Duration = Duration::from_secs(2);
 /// Maximum concurrent reads by lagging webhooks, so that catching up does not starve mail.
 const BACKLOG_READS_MAX: usize = 2;
 
 /// Cache of all matching events after `start`, up to `end`.
-struct Window {
+struct EventCache {
     start: EventId,
     end: EventId,
     events: VecDeque<Arc<Event>>,
 }
 
-/// Events, and the position after them.
+/// A page of events, and the position from which to continue reading.
 type Page = (Vec<Arc<Event>>, EventId);
 
-impl Window {
+impl EventCache {
     fn extend(&mut self, events: Vec<Event>, next: EventId) {
         self.events.extend(events.into_iter().map(Arc::new));
         self.end = self.end.max(next);
@@ -71,7 +71,7 @@ pub(crate) struct Feed {
     /// The union of the filters of all webhooks that use this feed.
     pub filter: Filter,
     shard: Shard,
-    window: watch::Receiver<Option<Window>>,
+    window: watch::Receiver<Option<EventCache>>,
     backlog_reads: Semaphore,
     _reader: AbortOnDropHandle<()>,
 }
@@ -79,7 +79,7 @@ pub(crate) struct Feed {
 impl Feed {
     pub fn start(shard: Shard, filter: Filter) -> Feed {
         let (sender, window) = watch::channel(None);
-        let reader = tokio::spawn(follow(shard.clone(), filter.clone(), sender));
+        let reader = tokio::spawn(tail_history(shard.clone(), filter.clone(), sender));
         Feed {
             filter,
             shard,
@@ -89,7 +89,7 @@ impl Feed {
         }
     }
 
-    /// Returns whether the history extends past `after`.
+    /// Returns whether the shard's event history has been read beyond position `after`.
     pub fn has_more(&self, after: EventId) -> bool {
         self.window
             .borrow()
@@ -124,14 +124,15 @@ impl Feed {
         let history = self.shard.queue.history();
         let page = history.read(after, filter, limit, Duration::ZERO).await?;
         if page.next <= after {
-            // This replica is behind the one that filled the window.
+            // The replica that served this read lags behind the one that filled the cache. Give it
+            // time to catch up.
             sleep(READ_INTERVAL).await;
         }
         Ok((page.events.into_iter().map(Arc::new).collect(), page.next))
     }
 }
 
-async fn follow(shard: Shard, filter: Filter, window: watch::Sender<Option<Window>>) {
+async fn tail_history(shard: Shard, filter: Filter, window: watch::Sender<Option<EventCache>>) {
     let mut failing = false;
     loop {
         let result = read_more(&shard, &filter, &window).await;
@@ -148,13 +149,13 @@ async fn follow(shard: Shard, filter: Filter, window: watch::Sender<Option<Windo
 async fn read_more(
     shard: &Shard,
     filter: &Filter,
-    window: &watch::Sender<Option<Window>>,
+    window: &watch::Sender<Option<EventCache>>,
 ) -> Result<(), CallError> {
     let history = shard.queue.history();
     let end = window.borrow().as_ref().map(|window| window.end);
     let Some(end) = end else {
         let end = history.seek(shard.number, u64::MAX).await?;
-        window.send_replace(Some(Window {
+        window.send_replace(Some(EventCache {
             start: end,
             end,
             events: VecDeque::new(),
@@ -175,8 +176,8 @@ async fn read_more(
 
 /// Returns a filter that matches everything that `a` or `b` matches.
 pub(crate) fn union(a: Filter, b: Filter) -> Filter {
-    /// An empty list stands for all values.
-    fn either<T: Ord>(mut a: Vec<T>, b: Vec<T>) -> Vec<T> {
+    /// Returns the union of two filter lists, where an empty list matches all values.
+    fn union_of_lists<T: Ord>(mut a: Vec<T>, b: Vec<T>) -> Vec<T> {
         if a.is_empty() || b.is_empty() {
             return Vec::new();
         }
@@ -187,8 +188,8 @@ pub(crate) fn union(a: Filter, b: Filter) -> Filter {
     }
     Filter {
         tenant: if a.tenant == b.tenant { a.tenant } else { None },
-        kinds: either(a.kinds, b.kinds),
-        classes: either(a.classes, b.classes),
+        kinds: union_of_lists(a.kinds, b.kinds),
+        classes: union_of_lists(a.classes, b.classes),
         ..Filter::default()
     }
 }
@@ -205,7 +206,7 @@ mod tests {
             index,
             ..EventId::default()
         };
-        let mut window = Window {
+        let mut window = EventCache {
             start: id(0),
             end: id(0),
             events: VecDeque::new(),
@@ -227,17 +228,17 @@ mod tests {
 
     #[test]
     fn a_union_covers_both_filters() {
-        let of = |tenant: &str, kinds| Filter {
+        let filter = |tenant: &str, kinds| Filter {
             tenant: Some(tenant.into()),
             kinds,
             ..Filter::default()
         };
         assert_eq!(
-            union(of("a", vec![Held]), of("a", vec![Bounced])),
-            of("a", vec![Bounced, Held])
+            union(filter("a", vec![Held]), filter("a", vec![Bounced])),
+            filter("a", vec![Bounced, Held])
         );
         assert_eq!(
-            union(of("a", vec![Held]), of("b", vec![])),
+            union(filter("a", vec![Held]), filter("b", vec![])),
             Filter::default()
         );
     }

@@ -2,7 +2,7 @@
 //! writes. Every cursor write is a compare-and-set on the lease.
 //!
 //! Clocks are never compared: a lease has expired once a candidate has seen the same revision for
-//! [`EXPIRY`].
+//! [`TAKEOVER_TIMEOUT`].
 
 use std::time::Duration;
 
@@ -16,29 +16,31 @@ use util::clock::unix_ms;
 
 use crate::stored::{OWNER_KEY, Owner, Shard, delete, put};
 
-/// How often the owner renews the lease and commits cursors. A crash resends the events of this
-/// interval.
+/// How often the webhook lease holder renews the lease and commits its cursors. After a crash, the
+/// events of the last interval are sent again.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 /// The owner stops sending this long after its last successful renewal began. Longer than a queue
 /// leader election.
 const LEASE_VALIDITY: Duration = Duration::from_secs(13);
-/// How long candidates wait for a renewal before taking over.
-const EXPIRY: Duration = Duration::from_secs(15);
-/// Candidates read the lease at least this often.
+/// How long other nodes wait for the webhook lease to be renewed before taking it over.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum interval between reads of the webhook lease by nodes that do not hold it.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest random delay before a claim, which spreads the shards over the nodes.
+/// Maximum random delay before claiming a webhook lease. The jitter spreads the shards over the
+/// nodes.
 const CLAIM_DELAY: Duration = Duration::from_millis(500);
 /// Number of maximum-size records that fit in one log entry along with the lease.
 const WRITES_MAX: usize = RECORD_WRITE_BYTES_MAX / (RECORD_KEY_MAX + RECORD_VALUE_MAX) - 1;
 
 const _: () = assert!(
     3 * RENEW_INTERVAL.as_secs() < LEASE_VALIDITY.as_secs()
-        && LEASE_VALIDITY.as_secs() < EXPIRY.as_secs()
+        && LEASE_VALIDITY.as_secs() < TAKEOVER_TIMEOUT.as_secs()
 );
-// The manual promises a new owner within half a minute.
-const _: () = assert!(EXPIRY.as_secs() + 2 * POLL_INTERVAL.as_secs() < 30);
+// The manual promises that another node takes over the lease within 30 seconds.
+const _: () = assert!(TAKEOVER_TIMEOUT.as_secs() + 2 * POLL_INTERVAL.as_secs() < 30);
 
-/// Tracks when a candidate first saw the lease's current revision. The caller supplies the time.
+/// Tracks when a node that wants the webhook lease first saw the lease record's current revision.
+/// The caller supplies the time.
 #[derive(Default)]
 pub(crate) struct LeaseObserver(Option<(u64, Instant)>);
 
@@ -46,11 +48,11 @@ impl LeaseObserver {
     /// Whether a lease with this revision has expired.
     pub fn expired(&mut self, revision: u64, now: Instant) -> bool {
         self.0.take_if(|(seen, _)| *seen != revision);
-        now >= self.0.get_or_insert((revision, now)).1 + EXPIRY
+        now >= self.0.get_or_insert((revision, now)).1 + TAKEOVER_TIMEOUT
     }
 }
 
-/// A lease that this node holds.
+/// A shard's webhook lease, held by this node.
 pub(crate) struct Lease {
     shard: Shard,
     owner: Owner,
@@ -80,7 +82,8 @@ impl Lease {
         Ok(lease.write(&[]).await?.then_some(lease))
     }
 
-    /// Completes when the node must stop sending.
+    /// Returns a future that completes when the lease expires or is taken over, and the node must
+    /// stop sending.
     pub fn lost(&self) -> impl Future<Output = ()> + use<> {
         let mut deadline = self.deadline.subscribe();
         async move {
@@ -112,8 +115,8 @@ impl Lease {
         }
     }
 
-    /// Lets another node take over at once. The record stays, because a queue with full disks could
-    /// not create it again.
+    /// Releases the lease so that another node can take over at once. The lease record is kept,
+    /// because a queue with full disks could not create it again.
     pub async fn release(&mut self) -> Result<(), CallError> {
         self.owner.node.clear();
         self.renew(&[]).await
@@ -166,8 +169,8 @@ mod tests {
     fn a_lease_expires_only_without_renewal() {
         let (mut observer, start) = (LeaseObserver::default(), Instant::now());
         assert!(!observer.expired(1, start));
-        assert!(!observer.expired(2, start + EXPIRY));
-        assert!(!observer.expired(2, start + EXPIRY + LEASE_VALIDITY));
-        assert!(observer.expired(2, start + EXPIRY * 2));
+        assert!(!observer.expired(2, start + TAKEOVER_TIMEOUT));
+        assert!(!observer.expired(2, start + TAKEOVER_TIMEOUT + LEASE_VALIDITY));
+        assert!(observer.expired(2, start + TAKEOVER_TIMEOUT * 2));
     }
 }

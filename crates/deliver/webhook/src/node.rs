@@ -24,12 +24,12 @@ use crate::stored::{OWNER_KEY, Owner, Shard};
 /// local.
 const FORMAT_POLL: Duration = Duration::from_secs(1);
 /// How long a stopping node tries to commit its cursors. Giving up only causes duplicates.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new webhook starts this long before this node first saw it, to allow for config propagation
 /// and clock skew.
 const START_MARGIN_MS: u64 = 3_000;
 
-/// What a delivery node needs to send webhooks.
+/// The dependencies and configuration with which a delivery node sends webhooks.
 pub struct Webhooks {
     /// The node's name.
     pub node: String,
@@ -46,27 +46,29 @@ pub struct Webhooks {
 }
 
 impl Webhooks {
-    /// Sends events until `stop` is cancelled, then hands the shards over.
+    /// Sends events until `stop` is cancelled, then releases this node's webhook leases to other
+    /// nodes.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut tasks = JoinSet::new();
-        stop.run_until_cancelled(self.follow(&mut tasks, &stop))
+        stop.run_until_cancelled(self.watch_config(&mut tasks, &stop))
             .await;
-        let _ = timeout(LEAVE_TIMEOUT, tasks.join_all()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, tasks.join_all()).await;
     }
 
-    async fn follow(&mut self, tasks: &mut JoinSet<()>, stop: &CancellationToken) {
-        let declared = watch::Sender::new(Endpoints::default());
+    async fn watch_config(&mut self, tasks: &mut JoinSet<()>, stop: &CancellationToken) {
+        let endpoints_watch = watch::Sender::new(Endpoints::default());
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
             // Without a catalog, every webhook would look deleted.
             if let Some(catalog) = catalog {
-                declared.send_if_modified(|endpoints| self.update(endpoints, &catalog));
+                endpoints_watch
+                    .send_if_modified(|endpoints| self.update_endpoints(endpoints, &catalog));
                 if tasks.is_empty() && self.queue.records().available() {
                     for shard in Shard::all(&self.queue).await.unwrap_or_default() {
-                        let candidate = Candidate {
+                        let candidate = LeaseCandidate {
                             shard,
                             node: self.node.clone(),
-                            declared: declared.subscribe(),
+                            endpoints_watch: endpoints_watch.subscribe(),
                             observer: LeaseObserver::default(),
                         };
                         tasks.spawn(candidate.run(stop.clone()));
@@ -82,7 +84,7 @@ impl Webhooks {
     }
 
     /// Replaces the endpoints whose settings differ, and returns whether anything changed.
-    fn update(&self, endpoints: &mut Endpoints, catalog: &Catalog) -> bool {
+    fn update_endpoints(&self, endpoints: &mut Endpoints, catalog: &Catalog) -> bool {
         let mut changed = catalog.sinks().count() != endpoints.len();
         let pool_ca = catalog.delivery().ca;
         let pool_ca = pool_ca.and_then(|name| catalog.ca_bundle(&name).cloned());
@@ -117,17 +119,17 @@ impl Webhooks {
 }
 
 /// This node's candidacy for one shard's webhook lease.
-struct Candidate {
+struct LeaseCandidate {
     shard: Shard,
     node: String,
-    declared: watch::Receiver<Endpoints>,
+    endpoints_watch: watch::Receiver<Endpoints>,
     observer: LeaseObserver,
 }
 
-impl Candidate {
+impl LeaseCandidate {
     async fn run(mut self, stop: CancellationToken) {
         while let Some(lease) = stop.run_until_cancelled(self.acquire()).await {
-            if let Err(error) = self.own(lease, &stop).await {
+            if let Err(error) = self.run_as_owner(lease, &stop).await {
                 tracing::warn!(shard = self.shard.number, %error, "webhooks of a shard pause until its lease expires");
             }
         }
@@ -156,9 +158,11 @@ impl Candidate {
             }
             Some(_) => return Ok(None),
             None => {
-                // Nothing is left to clean up, so a relay without webhooks makes no further calls.
+                // The shard has no lease record, so there is nothing to clean up. Wait for a
+                // webhook to be configured, so that a relay without webhooks makes no further
+                // calls.
                 if self
-                    .declared
+                    .endpoints_watch
                     .wait_for(|sinks| !sinks.is_empty())
                     .await
                     .is_err()
@@ -171,7 +175,11 @@ impl Candidate {
         Lease::claim(&self.shard, &self.node, revision).await
     }
 
-    async fn own(&mut self, lease: Lease, stop: &CancellationToken) -> Result<(), CallError> {
+    async fn run_as_owner(
+        &mut self,
+        lease: Lease,
+        stop: &CancellationToken,
+    ) -> Result<(), CallError> {
         let lost = lease.lost();
         let mut owner = ShardOwner::load(self.shard.clone(), self.node.clone(), lease).await?;
         let owned = metrics::gauge!("postroad_webhook_shards");
@@ -180,11 +188,11 @@ impl Candidate {
             biased;
             () = lost => tracing::warn!(shard = self.shard.number, "the webhook lease was not renewed in time"),
             () = stop.cancelled() => {}
-            () = owner.run(&mut self.declared) => {}
+            () = owner.run(&mut self.endpoints_watch) => {}
         }
         owned.decrement(1.0);
         if stop.is_cancelled() {
-            owner.leave().await?;
+            owner.shut_down().await?;
         }
         Ok(())
     }

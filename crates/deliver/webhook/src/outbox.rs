@@ -19,35 +19,40 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 /// Maximum backoff, and therefore the longest delay after an outage ends.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Consecutive failures after which a rejection splits the batch. Fewer are usually transient.
-const SPLIT_AFTER: u32 = 4;
-/// Attempts of the suspect event per accepted probe. With only one, a load balancer alternating
-/// between a healthy and a broken server would cause a false dead letter.
+const SPLIT_AFTER_FAILURES: u32 = 4;
+/// Retries of a suspected bad event after each accepted probe (an event of another message, sent to
+/// test the receiver). With only one, a load balancer alternating between a healthy and a broken
+/// server would cause a false dead letter.
 const TRIES_PER_PROBE: u32 = 2;
-/// Counted rejections that make an event a dead letter. If 30 % of requests fail at random, this
-/// many in a row have a probability of 4e-9.
-const DEAD_LETTER_STRIKES: u32 = 16;
-/// Maximum number of probe candidates. The receiver may reject some of them too.
+/// Number of rejections, each shortly after the receiver accepted another event, that make an event
+/// a dead letter. If 30 % of requests fail at random, this many in a row have a probability of
+/// 4e-9.
+const DEAD_LETTER_REJECTIONS: u32 = 16;
+/// Maximum number of other events considered as probes, which test whether the receiver works while
+/// it rejects one event. The receiver may reject some of them too.
 const PROBES_MAX: usize = 100;
-/// Events that are read ahead to find probes. One message with many recipients can fill several
-/// batches.
+/// Maximum events read ahead to find an event of another message to test the receiver with. One
+/// message with many recipients can fill several batches.
 const READ_AHEAD_MAX: usize = 5_000;
 
-/// What the driver does next.
+/// The next action for the task that sends a webhook's events.
 #[derive(PartialEq, Debug)]
 pub(crate) enum Step {
     /// Wait for more events, at most until this time.
     Wait(Option<Instant>),
-    /// Post these, then call [`Outbox::on_response`].
+    /// Post these events, then call [`Outbox::on_response`].
     Send(Vec<Arc<Event>>),
     /// Store this dead letter, then call [`Outbox::on_dead_letter_result`].
     SetAside(Arc<Event>),
 }
 
-/// State of the probing that decides whether the first pending event is a dead letter.
+/// State for deciding whether the first pending event is a dead letter, by alternating it with
+/// probes (events of other messages).
 #[derive(Default)]
 struct ProbeState {
-    strikes: u32,
-    /// Remaining rejections that count before another probe is needed.
+    rejections: u32,
+    /// How many more rejections of the suspect event count toward dead-lettering before another
+    /// probe event must be accepted.
     tries: u32,
     probe_is_due: bool,
     /// Index of the probe candidate to use.
@@ -57,19 +62,21 @@ struct ProbeState {
     accepted: Option<Arc<Event>>,
 }
 
-/// Events that were read and not yet accepted.
+/// The send buffer of one webhook and shard: events read from the history that the receiver has not
+/// yet accepted.
 pub(crate) struct Outbox {
     /// Pending events, each with its send deadline.
     pending: VecDeque<(Instant, Arc<Event>)>,
-    read_to: EventId,
-    done_to: EventId,
+    read_position: EventId,
+    done_position: EventId,
     batch_events: usize,
     linger: Duration,
-    /// The size of a full batch: less than `batch_events` after a 413.
+    /// Current maximum events per batch. Less than `batch_events` after an HTTP 413.
     limit: usize,
-    /// The size of the batch being tried, so that a retry is the same request; 0 if there is none.
+    /// Number of events in the batch being sent, kept so that a retry is the same request. 0 if
+    /// there is none.
     batch: usize,
-    /// Number of events at the front that were rejected together.
+    /// Number of events at the front of `pending` that the receiver rejected as one batch.
     suspects: usize,
     failures: u32,
     probing: Option<ProbeState>,
@@ -81,8 +88,8 @@ impl Outbox {
         let batch_events = batch_events.max(1);
         Outbox {
             pending: VecDeque::new(),
-            read_to: cursor,
-            done_to: cursor,
+            read_position: cursor,
+            done_position: cursor,
             batch_events,
             linger,
             limit: batch_events,
@@ -94,19 +101,19 @@ impl Outbox {
     }
 
     /// Returns the position from which to continue reading.
-    pub fn read_to(&self) -> EventId {
-        self.read_to
+    pub fn read_position(&self) -> EventId {
+        self.read_position
     }
 
-    /// The position that may be committed.
+    /// Returns the history position up to which all events are done, which is safe to commit.
     pub fn cursor(&self) -> EventId {
         match self.pending.is_empty() {
-            true => self.read_to,
-            false => self.done_to,
+            true => self.read_position,
+            false => self.done_position,
         }
     }
 
-    /// The time of the oldest pending event, or 0.
+    /// Returns the Unix time in milliseconds of the oldest pending event, or 0 if there is none.
     pub fn oldest_ms(&self) -> u64 {
         self.pending.front().map_or(0, |(_, event)| event.time_ms)
     }
@@ -122,24 +129,24 @@ impl Outbox {
 
     /// Appends the webhook's events up to position `next`.
     pub fn push(&mut self, events: Vec<Arc<Event>>, next: EventId, now: Instant) {
-        self.done_to = self.cursor();
-        self.read_to = self.read_to.max(next);
+        self.done_position = self.cursor();
+        self.read_position = self.read_position.max(next);
         let due = now + self.linger;
         self.pending
             .extend(events.into_iter().map(|event| (due, event)));
     }
 
-    /// Decides what to do.
+    /// Returns the next action: wait, send a batch, or store a dead letter.
     pub fn step(&mut self, now: Instant) -> Step {
         let Some((due, first)) = self.pending.front().cloned() else {
             return Step::Wait(None);
         };
         let probe = self.due_probe();
-        if let Some(trial) = &mut self.probing {
-            if trial.strikes >= DEAD_LETTER_STRIKES {
+        if let Some(probing) = &mut self.probing {
+            if probing.rejections >= DEAD_LETTER_REJECTIONS {
                 return Step::SetAside(first);
             }
-            trial.in_flight.clone_from(&probe);
+            probing.in_flight.clone_from(&probe);
             return Step::Send(vec![probe.unwrap_or(first)]);
         }
         if self.batch == 0 {
@@ -155,24 +162,24 @@ impl Outbox {
 
     /// Records the result of the last [`Step::Send`] and returns the backoff.
     pub fn on_response(&mut self, verdict: Verdict) -> Duration {
-        if let Some(trial) = &mut self.probing
-            && let Some(probe) = trial.in_flight.take()
+        if let Some(probing) = &mut self.probing
+            && let Some(probe) = probing.in_flight.take()
         {
-            trial.probe_is_due = false;
+            probing.probe_is_due = false;
             if verdict == Verdict::Accepted {
                 self.pending.retain(|(_, event)| event.id != probe.id);
-                trial.accepted = Some(probe);
-                trial.tries = TRIES_PER_PROBE;
+                probing.accepted = Some(probe);
+                probing.tries = TRIES_PER_PROBE;
                 self.failures = 0;
                 return Duration::ZERO;
             }
             if verdict != Verdict::Unavailable {
-                trial.strikes = 0;
-                trial.choice += 1;
+                probing.rejections = 0;
+                probing.choice += 1;
             }
             return self.back_off();
         }
-        let persistent = self.suspects > 0 || self.failures + 1 >= SPLIT_AFTER;
+        let persistent = self.suspects > 0 || self.failures + 1 >= SPLIT_AFTER_FAILURES;
         match verdict {
             Verdict::Accepted => {
                 self.limit = self.batch_events.min(self.limit + 1);
@@ -190,10 +197,10 @@ impl Outbox {
             }
             Verdict::Refused | Verdict::TooLarge if persistent => {
                 self.suspects = 1;
-                let trial = self.probing.get_or_insert_default();
-                trial.strikes += u32::from(trial.tries > 0);
-                trial.tries = trial.tries.saturating_sub(1);
-                trial.probe_is_due = trial.tries == 0;
+                let probing = self.probing.get_or_insert_default();
+                probing.rejections += u32::from(probing.tries > 0);
+                probing.tries = probing.tries.saturating_sub(1);
+                probing.probe_is_due = probing.tries == 0;
             }
             Verdict::Refused | Verdict::TooLarge | Verdict::Unavailable => {}
         }
@@ -210,7 +217,7 @@ impl Outbox {
         // The event gets another try before each attempt to store it, because the receiver may have
         // been repaired.
         self.probing = Some(ProbeState {
-            strikes: DEAD_LETTER_STRIKES - 1,
+            rejections: DEAD_LETTER_REJECTIONS - 1,
             tries: 1,
             ..ProbeState::default()
         });
@@ -220,7 +227,7 @@ impl Outbox {
     fn advance(&mut self) {
         let count = std::mem::take(&mut self.batch);
         if let Some((_, last)) = self.pending.drain(..count).next_back() {
-            self.done_to = last.id;
+            self.done_position = last.id;
         }
         self.suspects = self.suspects.saturating_sub(count);
         self.failures = 0;
@@ -233,7 +240,8 @@ impl Outbox {
         delay.min(BACKOFF_MAX)
     }
 
-    /// Events that may overtake the first one: the earliest of each other message.
+    /// Returns the events that may be sent ahead of the first pending event to test the receiver:
+    /// the earliest event of each other message.
     fn probes(&self) -> impl Iterator<Item = &Arc<Event>> {
         let mut seen = HashSet::new();
         let events = self.pending.iter().map(|(_, event)| event);
@@ -246,9 +254,14 @@ impl Outbox {
     }
 
     fn due_probe(&self) -> Option<Arc<Event>> {
-        let trial = self.probing.as_ref().filter(|trial| trial.probe_is_due)?;
-        let probes: Vec<_> = self.probes().chain(&trial.accepted).collect();
-        Some(Arc::clone(probes[trial.choice.checked_rem(probes.len())?]))
+        let probing = self
+            .probing
+            .as_ref()
+            .filter(|probing| probing.probe_is_due)?;
+        let probes: Vec<_> = self.probes().chain(&probing.accepted).collect();
+        Some(Arc::clone(
+            probes[probing.choice.checked_rem(probes.len())?],
+        ))
     }
 }
 

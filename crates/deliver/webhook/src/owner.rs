@@ -22,14 +22,14 @@ use crate::stream::Stream;
 
 /// Commit interval for cursors that only skipped filtered-out events. A new owner rereads those
 /// events.
-const IDLE_COMMIT: Duration = Duration::from_secs(300);
+const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a deleted webhook's records are kept, so that an accidental deletion loses no events.
 const DELETED_GRACE_MS: u64 = 600_000;
 
 /// A cursor as stored in the queue.
 struct CommittedCursor {
     cursor: Cursor,
-    /// Nonzero if the webhook was deleted.
+    /// Unix time in milliseconds when the cursor record expires. 0 unless the webhook was deleted.
     expires_ms: u64,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct ShardOwner {
     /// Final cursors of deleted webhooks, kept until they are written.
     stopped: BTreeMap<String, Cursor>,
     requests: BTreeMap<String, AbortOnDropHandle<()>>,
-    full_commit: Instant,
+    last_full_commit: Instant,
 }
 
 impl ShardOwner {
@@ -69,7 +69,7 @@ impl ShardOwner {
             committed,
             stopped: BTreeMap::new(),
             requests: BTreeMap::new(),
-            full_commit: Instant::now(),
+            last_full_commit: Instant::now(),
         })
     }
 
@@ -79,7 +79,7 @@ impl ShardOwner {
         loop {
             let endpoints = declared.borrow_and_update().clone();
             self.adjust_streams(&endpoints);
-            let result = self.round().await;
+            let result = self.commit_and_handle_requests().await;
             match &result {
                 Ok(()) if endpoints.is_empty() => return,
                 Err(error) if !failing => {
@@ -96,7 +96,7 @@ impl ShardOwner {
     }
 
     /// Stops the streams, commits their cursors and releases the lease.
-    pub async fn leave(mut self) -> Result<(), CallError> {
+    pub async fn shut_down(mut self) -> Result<(), CallError> {
         let cursors = self.changed_cursors(true);
         self.streams.clear();
         self.commit(cursors).await?;
@@ -132,18 +132,18 @@ impl ShardOwner {
                 let cursor = cursor.unwrap_or_else(|| Cursor::starting_at(endpoint.start_ms));
                 Stream::start(&self.shard, endpoint.clone(), self.feed.clone(), cursor)
             });
-            endpoint.refresh(self.shard.number, stream.cursor().oldest_ms);
+            endpoint.update_lag_and_prune_connections(self.shard.number, stream.cursor().oldest_ms);
         }
     }
 
-    async fn round(&mut self) -> Result<(), CallError> {
+    async fn commit_and_handle_requests(&mut self) -> Result<(), CallError> {
         self.update_expiry().await?;
         if self.streams.is_empty() {
             return self.lease.remove().await;
         }
-        let all = self.full_commit.elapsed() >= IDLE_COMMIT;
+        let all = self.last_full_commit.elapsed() >= IDLE_COMMIT_INTERVAL;
         if all {
-            self.full_commit = Instant::now();
+            self.last_full_commit = Instant::now();
         }
         // A queue with full disks rejects new records. That must not block the renewal or other
         // webhooks.
@@ -158,7 +158,7 @@ impl ShardOwner {
         self.take_requests().await
     }
 
-    /// Returns the cursors to commit. Unless `all` is set, skips cursors of which only the position
+    /// Returns the cursors to commit. Unless `all` is set, skips cursors where only the position
     /// changed.
     fn changed_cursors(&self, all: bool) -> Vec<(String, Cursor)> {
         let changed = self.streams.iter().filter_map(|(name, stream)| {

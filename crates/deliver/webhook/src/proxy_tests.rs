@@ -1,4 +1,5 @@
-//! Webhooks through a scripted proxy on loopback, which connects to nothing.
+//! Tests webhook requests through a scripted proxy on loopback, which makes no outgoing
+//! connections.
 
 use std::sync::Arc;
 

@@ -32,7 +32,8 @@ enum CommandError {
     /// This version cannot decode the event of a dead letter.
     #[error(transparent)]
     UnreadableEvent(Box<dyn std::error::Error + Send + Sync>),
-    /// Holds the description of the receiver's response, or of why there was none.
+    /// The receiver did not accept the request. Holds a description of its response, or of why
+    /// there was none.
     #[error("{0}")]
     NotAccepted(String),
     #[error("the receiver is slow; run the command again for the rest")]
@@ -61,7 +62,8 @@ pub(crate) async fn handle_request(
         ok,
         text: one_line(&text),
     });
-    // The command may have given up and deleted its request.
+    // Write only if the record is unchanged: the CLI command may have timed out and deleted its
+    // request.
     let write = v1::RecordWrite {
         expected: Some(request.revision),
         ..put(&request.key, &request.value, request.expires_ms)

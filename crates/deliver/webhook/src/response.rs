@@ -11,7 +11,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 const GONE_PAUSE: Duration = Duration::from_secs(600);
 /// Backoff after a 429 without `Retry-After`.
 const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum characters in an explanation, which must fit in a record together with an event.
+/// Maximum characters in the description of a response, which must fit in a dead-letter record
+/// together with the event.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The result of a request.
@@ -26,7 +27,8 @@ pub(crate) enum Verdict {
     Unavailable,
 }
 
-/// A verdict with its explanation.
+/// The classified result of a webhook request, with a description and the delay before the next
+/// request.
 pub(crate) struct Outcome {
     pub verdict: Verdict,
     /// A short, single-line explanation.

@@ -7,7 +7,7 @@ use prost::Message;
 use proto::v1;
 use rpc::{CallError, QueueClient};
 
-/// The key of the [`Owner`].
+/// Record key of the shard's webhook lease ([`Owner`]).
 pub const OWNER_KEY: &str = "sink-owner/";
 /// Key prefix of each [`Cursor`], followed by the webhook name.
 pub const CURSOR_PREFIX: &str = "sink-cursor/";
@@ -26,10 +26,10 @@ pub struct Owner {
     /// The delivery node that holds the lease. Empty after a release.
     #[prost(string, tag = "1")]
     pub node: String,
-    /// A random id, generated for each claim.
+    /// A random ID, generated each time a node acquires the lease.
     #[prost(fixed64, tag = "2")]
     pub claim: u64,
-    /// The owner's clock at the last renewal; only for display.
+    /// Unix time in milliseconds of the last renewal, by the holder's clock. Only for display.
     #[prost(uint64, tag = "3")]
     pub renewed_ms: u64,
 }
@@ -47,14 +47,14 @@ pub struct Cursor {
     /// of a replay.
     #[prost(uint64, optional, tag = "3")]
     pub rewind_ms: Option<u64>,
-    /// Part of each `webhook-id`. A replay changes it, so that receivers do not discard the
-    /// requests as retries.
+    /// A random value included in each `webhook-id` header. A replay changes it, so that receivers
+    /// do not discard the requests as retries.
     #[prost(fixed32, tag = "4")]
     pub pass: u32,
     /// Number of events that the receiver accepted.
     #[prost(uint64, tag = "5")]
     pub sent: u64,
-    /// The time of the oldest unsent event, or 0.
+    /// Unix time in milliseconds of the oldest unsent event, or 0 if there is none.
     #[prost(uint64, tag = "6")]
     pub oldest_ms: u64,
     /// Why the last attempt failed; empty after a success.
@@ -92,10 +92,10 @@ impl Cursor {
 /// An event that the receiver rejected while it accepted others.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeadLetter {
-    /// A copy of the event, which outlives the history.
+    /// A copy of the event, which remains available after the event history has dropped it.
     #[prost(message, optional, tag = "1")]
     pub event: Option<v1::Event>,
-    /// When the event became a dead letter.
+    /// When the event became a dead letter, in Unix milliseconds.
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
     /// The receiver's last response.
@@ -130,7 +130,8 @@ pub enum Action {
     /// Send a test event.
     #[prost(message, tag = "2")]
     Test(()),
-    /// Move the cursor back to this time.
+    /// Move the webhook's cursor back to this Unix time in milliseconds, so that later events are
+    /// sent again.
     #[prost(uint64, tag = "3")]
     Replay(u64),
     /// Send the dead letters again.
@@ -152,19 +153,19 @@ pub struct Answer {
     pub text: String,
 }
 
-/// A decoded record.
+/// A decoded entry of a shard's replicated key-value store.
 pub struct StoredRecord<T> {
-    /// The whole key.
+    /// The full key, including its prefix.
     pub key: String,
     /// The value.
     pub value: T,
     /// The record's revision, for compare-and-set.
     pub revision: u64,
-    /// The expiry time, or 0 for none.
+    /// The expiry time in Unix milliseconds, or 0 for none.
     pub expires_ms: u64,
 }
 
-/// The records of one shard.
+/// A client for one shard's replicated key-value records.
 #[derive(Clone)]
 pub struct Shard {
     /// The client of the queue.

@@ -75,7 +75,8 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.endpoint.refresh(self.shard, 0);
+        self.endpoint
+            .update_lag_and_prune_connections(self.shard, 0);
     }
 }
 
@@ -92,7 +93,7 @@ impl Sender {
         let start = self.progress.borrow().clone();
         let mut position = start.position(self.shard.number);
         if let Some(time_ms) = start.rewind_ms {
-            // Never forward: a replay must not skip events that are still unsent.
+            // Only move the position backward: a replay must not skip events that are still unsent.
             position = position.min(self.seek(time_ms).await);
         }
         let sink = &self.endpoint.settings.sink;
@@ -101,7 +102,7 @@ impl Sender {
         let mut outbox = Outbox::new(position, batch_events, linger);
         loop {
             self.fill(&mut outbox, batch_events.max(READ_EVENTS)).await;
-            let after = outbox.read_to();
+            let after = outbox.read_position();
             match outbox.step(Instant::now()) {
                 Step::Wait(None) => self.feed.wait(after).await,
                 Step::Wait(Some(until)) => {
@@ -135,10 +136,11 @@ impl Sender {
     }
 
     async fn fill(&self, outbox: &mut Outbox, limit: usize) {
-        let after = outbox.read_to();
+        let after = outbox.read_position();
         if outbox.has_room() && self.feed.has_more(after) {
             let page = self.feed.read(after, &self.filter, limit).await;
-            // While events are pending, the receiver's response is the problem to show.
+            // While events are pending, do not overwrite the receiver's last error with the result
+            // of this read.
             if outbox.oldest_ms() == 0 {
                 self.record_problem(page.as_ref().err());
             }
@@ -150,9 +152,9 @@ impl Sender {
         self.publish(outbox);
     }
 
-    async fn send(&self, batch: &[Arc<Event>], pass: u32) -> Verdict {
-        self.endpoint.ready().await;
-        let Outcome { verdict, text, .. } = self.endpoint.post_events(batch, pass).await;
+    async fn send(&self, batch: &[Arc<Event>], replay_id: u32) -> Verdict {
+        self.endpoint.wait_until_unpaused().await;
+        let Outcome { verdict, text, .. } = self.endpoint.post_events(batch, replay_id).await;
         self.progress.send_modify(|cursor| {
             if verdict == Verdict::Accepted {
                 cursor.sent += batch.len() as u64;

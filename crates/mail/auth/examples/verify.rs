@@ -15,7 +15,7 @@ use dns::{Resolver, Scripted};
 use message::Mailbox;
 
 /// Size of each body chunk in bytes, as if read from a socket.
-const PIECE_BYTES: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 const STEPS: [&str; 5] = ["spf+iprev", "header", "body", "finish", "field"];
 
 #[tokio::main(flavor = "current_thread")]
@@ -29,7 +29,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .then(|| Mailbox::parse(sender, true))
         .transpose()?;
     let rounds: u32 = rounds.first().map_or(Ok(1), |rounds| rounds.parse())?;
-    let verifier = Verifier::new(Resolver::scripted(script(&fs::read_to_string(zone)?)));
+    let verifier = Verifier::new(Resolver::scripted(scripted_dns_from_zone(
+        &fs::read_to_string(zone)?,
+    )));
     let end = memchr::memmem::find(&message, b"\r\n\r\n");
     let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
@@ -42,13 +44,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
             last = Instant::now();
         };
         let mut verification = verifier.begin(client, helo, sender.as_ref());
-        // The lookups run, as they do while an edge reads from its client.
+        // Yield so that the DNS lookups can run, as they do while an edge node reads from its
+        // client.
         tokio::task::yield_now().await;
         done(0);
         verification.header(header, now);
         tokio::task::yield_now().await;
         done(1);
-        for piece in body.chunks(PIECE_BYTES) {
+        for piece in body.chunks(CHUNK_BYTES) {
             verification.body(piece);
         }
         done(2);
@@ -69,7 +72,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn script(zone: &str) -> Scripted {
+fn scripted_dns_from_zone(zone: &str) -> Scripted {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, text) in zone.lines().filter_map(|line| line.split_once(' ')) {
         names.entry(name).or_default().push(text);

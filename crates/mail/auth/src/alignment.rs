@@ -10,7 +10,8 @@ use crate::DEADLINE;
 use crate::text::{is_within, shared_labels};
 use crate::tree_walk::{LookupError, Lookups};
 
-/// Checks alignment, with at most one tree walk for each domain and one deadline for all.
+/// Checks DMARC identifier alignment. Does at most one DNS tree walk per domain, and all lookups
+/// share one deadline.
 #[derive(Debug)]
 pub struct AlignmentChecker {
     lookups: Lookups,
@@ -20,10 +21,10 @@ pub struct AlignmentChecker {
 impl AlignmentChecker {
     /// Creates a checker whose lookups time out [`DEADLINE`] from now.
     pub fn new(resolver: &Resolver) -> AlignmentChecker {
-        AlignmentChecker::within(resolver, DEADLINE)
+        AlignmentChecker::with_timeout(resolver, DEADLINE)
     }
 
-    pub(crate) fn within(resolver: &Resolver, limit: Duration) -> AlignmentChecker {
+    pub(crate) fn with_timeout(resolver: &Resolver, limit: Duration) -> AlignmentChecker {
         AlignmentChecker {
             lookups: Lookups::new(resolver, limit),
             organizational_domains: HashMap::new(),
@@ -31,15 +32,21 @@ impl AlignmentChecker {
     }
 
     /// Caches the organizational domain that an earlier tree walk found for `domain`.
-    pub(crate) fn remember(&mut self, domain: &str, found: Result<String, LookupError>) {
+    pub(crate) fn cache_organizational_domain(
+        &mut self,
+        domain: &str,
+        found: Result<String, LookupError>,
+    ) {
         self.organizational_domains.insert(domain.to_owned(), found);
     }
 
-    /// Whether `domain` is aligned with `author`. Both are lower-case A-labels.
+    /// Returns whether `domain` is aligned with the `author` domain. Both must be lower-case
+    /// A-labels.
     ///
     /// # Errors
-    /// A lookup failed on which the answer depends. Names outside the author's organizational
-    /// domain are never looked up, so a forger cannot cause this with failing name servers.
+    /// Fails if a DNS lookup that the result depends on fails. Names outside the author's
+    /// organizational domain are never looked up, so a forger cannot cause an error with failing
+    /// name servers.
     pub async fn is_aligned(
         &mut self,
         mode: Alignment,
@@ -66,7 +73,7 @@ impl AlignmentChecker {
             return known.clone();
         }
         let found = self.lookups.walk(domain).await.organizational_domain();
-        self.remember(domain, found.clone());
+        self.cache_organizational_domain(domain, found.clone());
         found
     }
 }

@@ -33,12 +33,14 @@ use crate::dkim::{self, KEYS_MAX, Key};
 use crate::header::{self, Field};
 use crate::{Outcome, text};
 
-/// Maximum distinct keys in a chain. Each costs a lookup, and an intermediary normally uses one.
+/// Maximum number of distinct keys in an ARC chain. Each costs a DNS lookup, and an intermediary
+/// normally uses one.
 pub const LOOKUPS_MAX: usize = 10;
 /// Maximum total bytes of the ARC fields and the fields that the newest set signs. They stay in
 /// memory until the keys arrive.
 const SIGNED_BYTES_MAX: usize = 64 * 1024;
-/// Maximum names in `h=`. The library searches the header once for each.
+/// Maximum number of field names in a signature's `h=` tag. `mail-auth` searches the header once
+/// for each name.
 const SIGNED_NAMES_MAX: usize = 256;
 
 const SEAL: &[u8] = b"arc-seal";
@@ -176,7 +178,7 @@ struct Chain {
     header: Vec<u8>,
     /// The newest message signature. Older ones need not be valid any more.
     signature: arc::Signature,
-    /// The DNS name of each key, by the name under which the library asks for it.
+    /// Maps the name under which `mail-auth` requests each key to the key's DNS name.
     key_names: HashMap<Box<str>, String>,
 }
 
@@ -297,7 +299,8 @@ fn key_name(signature: &impl VerifySignature) -> Result<(Box<str>, String), ArcF
     Ok((cache_key, format!("{selector}._domainkey.{domain}")))
 }
 
-/// The keys of one chain. It never misses, because a miss would make the library query the DNS.
+/// The public keys of one ARC chain, as a `mail-auth` resolver cache. Lookups never miss, because a
+/// miss would make `mail-auth` query the DNS itself.
 struct KeyCache(HashMap<Box<str>, Txt>);
 
 impl KeyCache {
@@ -311,7 +314,7 @@ impl KeyCache {
         for (cache_key, name) in names {
             lookups.push((
                 cache_key,
-                dkim::look_up(resolver.clone(), name.clone(), timeout),
+                dkim::spawn_key_lookup(resolver.clone(), name.clone(), timeout),
             ));
         }
         let mut keys = HashMap::new();
@@ -354,7 +357,7 @@ impl ResolverCache<Box<str>, Txt> for KeyCache {
     fn insert(&self, _: Box<str>, _: Txt, _: Instant) {}
 }
 
-/// The library's entry point. Its resolver has no name servers and reads no files.
+/// The shared `mail-auth` authenticator. Its resolver has no name servers and reads no files.
 static AUTHENTICATOR: LazyLock<Option<MessageAuthenticator>> = LazyLock::new(|| {
     // The default TLS configuration needs the system's CA certificates, which the image lacks.
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

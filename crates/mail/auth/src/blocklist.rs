@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::text::printable;
 use crate::timeout_reason;
 
-/// Timeout for a list, including its test lookups. An SMTP client is waiting, and lists answer in
-/// milliseconds.
+/// Timeout for checking one DNS block list, including the test lookups. An SMTP client is waiting,
+/// and lists answer in milliseconds.
 pub const DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum bytes kept of a list's TXT explanation: a sentence and a link, on one reply line.
 const TEXT_BYTES_MAX: usize = 200;
@@ -64,20 +64,20 @@ impl BlockList {
     /// Checks a client against the list, within [`DEADLINE`].
     pub async fn check(&self, resolver: &Resolver, client: IpAddr) -> Listing {
         let (client, end) = (client.to_canonical(), Instant::now() + DEADLINE);
-        let answer = match timeout_at(end, self.listed(resolver, client)).await {
+        let answer = match timeout_at(end, self.matching_return_code(resolver, client)).await {
             Ok(Ok(Some(answer))) => answer,
             Ok(Ok(None)) => return Listing::NotListed,
             Ok(Err(listing)) => return listing,
             Err(_) => return Listing::Unknown(timeout_reason(&self.zone, DEADLINE)),
         };
-        let text = match timeout_at(end, resolver.txt(&self.name(client))).await {
+        let text = match timeout_at(end, resolver.txt(&self.query_name(client))).await {
             Ok(Answer::Found(texts)) => texts.first().map(|text| printable(text, TEXT_BYTES_MAX)),
             _ => None,
         };
         Listing::Listed { answer, text }
     }
 
-    async fn listed(
+    async fn matching_return_code(
         &self,
         resolver: &Resolver,
         client: IpAddr,
@@ -87,28 +87,39 @@ impl BlockList {
             IpAddr::V6(_) => IpAddr::V6(address.to_ipv6_mapped()),
         };
         let (always, never, answers) = tokio::try_join!(
-            self.ask(resolver, control(ALWAYS_LISTED)),
-            self.ask(resolver, control(NEVER_LISTED)),
-            self.ask(resolver, client),
+            self.query_return_codes(resolver, control(ALWAYS_LISTED)),
+            self.query_return_codes(resolver, control(NEVER_LISTED)),
+            self.query_return_codes(resolver, client),
         )?;
         if !never.is_empty() {
-            return Err(self.broken(&format!("lists {NEVER_LISTED}, which no working list does")));
+            return Err(
+                self.broken_listing(&format!("lists {NEVER_LISTED}, which no working list does"))
+            );
         }
         if always.is_empty() {
             // An IPv4-only list is healthy, but has no information about this client.
-            if client.is_ipv6() && !self.ask(resolver, ALWAYS_LISTED.into()).await?.is_empty() {
+            if client.is_ipv6()
+                && !self
+                    .query_return_codes(resolver, ALWAYS_LISTED.into())
+                    .await?
+                    .is_empty()
+            {
                 return Ok(None);
             }
             let what = format!("does not list {ALWAYS_LISTED}, which every working list does");
-            return Err(self.broken(&what));
+            return Err(self.broken_listing(&what));
         }
         let counts = |answer: &Ipv4Addr| self.answers.is_empty() || self.answers.contains(answer);
         Ok(answers.into_iter().filter(counts).min())
     }
 
     /// Returns the list's return codes for an address, or fails if one is an error code.
-    async fn ask(&self, resolver: &Resolver, address: IpAddr) -> Result<Vec<Ipv4Addr>, Listing> {
-        let answers = match resolver.ipv4(&self.name(address)).await {
+    async fn query_return_codes(
+        &self,
+        resolver: &Resolver,
+        address: IpAddr,
+    ) -> Result<Vec<Ipv4Addr>, Listing> {
+        let answers = match resolver.ipv4(&self.query_name(address)).await {
             Answer::Found(answers) => answers,
             Answer::NoRecords | Answer::NoDomain => Vec::new(),
             Answer::TempFail(reason) => return Err(Listing::Unknown(reason)),
@@ -118,16 +129,16 @@ impl BlockList {
             (is_code || !answer.is_loopback()) && !self.answers.contains(answer)
         };
         match answers.iter().find(is_error) {
-            Some(code) => Err(self.broken(&format!("answers with the error code {code}"))),
+            Some(code) => Err(self.broken_listing(&format!("answers with the error code {code}"))),
             None => Ok(answers),
         }
     }
 
-    fn name(&self, address: IpAddr) -> String {
+    fn query_name(&self, address: IpAddr) -> String {
         format!("{}.{}", dns::reversed(address), self.zone)
     }
 
-    fn broken(&self, what: &str) -> Listing {
+    fn broken_listing(&self, what: &str) -> Listing {
         Listing::Broken(format!(
             "the block list {} {what}; check its name, and that it serves your name servers (many lists turn public resolvers away)",
             self.zone

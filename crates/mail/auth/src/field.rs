@@ -6,33 +6,35 @@ use std::net::IpAddr;
 use crate::arc::ArcResult;
 use crate::spf::SpfResult;
 use crate::text::{self, NAME_BYTES_MAX};
-use crate::{Outcome, Results, UNDECIDED, UNKNOWN_CLIENT};
+use crate::{ALIGNMENT_UNDECIDED, Outcome, Results, UNKNOWN_CLIENT};
 
-/// Upper bound on the generated field in bytes, with all signatures and domains at their limits. A
-/// typical field has about 400.
+/// Upper bound in bytes on a generated `Authentication-Results` field, with all signatures and
+/// domains at their limits. A typical field has about 400 bytes.
 pub const FIELD_BYTES_MAX: usize = 16 * 1024;
-/// Maximum bytes of a reason: one sentence with a domain and an SPF term.
+/// Maximum length in bytes of a `reason=` value: enough for one sentence with a domain and an SPF
+/// term.
 const REASON_BYTES_MAX: usize = 160;
 /// Line length in bytes after which the field is folded if possible (RFC 5322 section 2.1.1).
 const LINE_BYTES: usize = 78;
 
-/// Characters that a parser of the field could interpret as syntax.
+/// Characters that a parser of `Authentication-Results` could interpret as syntax.
 const RESERVED: &[u8] = b"\"\\();=";
 
-/// Builds the field, folding long lines.
-struct Writer {
+/// Builds an `Authentication-Results` field, folding long lines.
+struct FieldWriter {
     text: String,
     /// Offset of the start of the last line.
-    line: usize,
+    line_start: usize,
 }
 
 impl Results {
-    /// Formats the complete ASCII field, including its name and final CRLF.
+    /// Formats the results as an ASCII `Authentication-Results` field, including the field name and
+    /// final CRLF.
     pub fn field(&self, authserv_id: &str) -> String {
-        let id = value(authserv_id, NAME_BYTES_MAX);
-        let mut out = Writer {
+        let id = token_or_quoted(authserv_id, NAME_BYTES_MAX);
+        let mut out = FieldWriter {
             text: format!("Authentication-Results: {id}"),
-            line: 0,
+            line_start: 0,
         };
         let iprev = &self.iprev;
         out.result("iprev", iprev.outcome, iprev.reason.as_deref());
@@ -69,21 +71,25 @@ impl Results {
     }
 }
 
-impl Writer {
+impl FieldWriter {
     fn result(&mut self, method: &str, outcome: Outcome, reason: Option<&str>) {
         self.text.push(';');
         self.fold();
         self.text.extend([method, "=", outcome.as_str()]);
         let reason = match reason {
-            Some(UNKNOWN_CLIENT | UNDECIDED) => reason,
-            // Other reasons name the relay's name servers, which recipients should not see.
+            Some(UNKNOWN_CLIENT | ALIGNMENT_UNDECIDED) => reason,
+            // Replace any other temperror reason, because it names the relay's name servers, which
+            // recipients should not see.
             _ if outcome == Outcome::TempError => Some("no answer from the DNS"),
             _ => reason,
         };
         if let Some(reason) = reason {
             // The reason may quote a record that contains reserved characters.
             let reason = text::escaped(reason.as_bytes(), REASON_BYTES_MAX, RESERVED);
-            self.word(&format!("reason={}", value(&reason, REASON_BYTES_MAX)));
+            self.word(&format!(
+                "reason={}",
+                token_or_quoted(&reason, REASON_BYTES_MAX)
+            ));
         }
     }
 
@@ -117,13 +123,13 @@ impl Writer {
 
     fn property(&mut self, name: &str, text: Option<&str>) {
         if let Some(text) = text.filter(|text| !text.is_empty()) {
-            self.word(&format!("{name}={}", value(text, NAME_BYTES_MAX)));
+            self.word(&format!("{name}={}", token_or_quoted(text, NAME_BYTES_MAX)));
         }
     }
 
     fn word(&mut self, word: &str) {
         // Count the leading space and a possible trailing semicolon.
-        match self.text.len() - self.line + word.len() + 2 > LINE_BYTES {
+        match self.text.len() - self.line_start + word.len() + 2 > LINE_BYTES {
             true => self.fold(),
             false => self.text.push(' '),
         }
@@ -132,13 +138,13 @@ impl Writer {
 
     fn fold(&mut self) {
         self.text.push_str("\r\n");
-        self.line = self.text.len();
+        self.line_start = self.text.len();
         self.text.push('\t');
     }
 }
 
 /// Formats `text` as a token if possible, or else as a quoted string (RFC 2045 section 5.1).
-fn value(text: &str, bytes_max: usize) -> String {
+fn token_or_quoted(text: &str, bytes_max: usize) -> String {
     let text = sanitize(text, bytes_max);
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
     match !text.is_empty() && text.chars().all(plain) {
@@ -162,7 +168,8 @@ pub fn claims_authserv_id(value: &[u8], authserv_id: &str) -> bool {
     let value = String::from_utf8_lossy(value).replace(char::REPLACEMENT_CHARACTER, " ");
     let id = authserv_id.trim_end_matches('.');
     let rest = after_comments(&value);
-    // Once decoded, an encoded word can end its comment.
+    // Treat an RFC 2047 encoded word in a leading comment as a match: once decoded, it could close
+    // the comment and expose an ID.
     value[..value.len() - rest.len()].contains("=?")
         || begins_with_id(rest, id)
         || begins_with_id(after_flat_comments(&value), id)
@@ -181,7 +188,8 @@ fn begins_with_id(text: &str, id: &str) -> bool {
             || matches!(c, '.' | '-' | '_')
             || !c.is_ascii() && !c.is_whitespace()
     };
-    // The ID itself may contain any character.
+    // Compare with `id` as a prefix, because a configured ID may contain characters that are not
+    // valid in a name.
     let is_same = rest
         .split_at_checked(id.len())
         .is_some_and(|(start, behind)| {

@@ -43,10 +43,14 @@ impl Iprev {
 
 /// Looks up the names of an address, and their addresses, within [`DEADLINE`].
 pub async fn check(resolver: &Resolver, address: IpAddr) -> Iprev {
-    check_within(resolver, address.to_canonical(), DEADLINE).await
+    check_with_timeout(resolver, address.to_canonical(), DEADLINE).await
 }
 
-pub(crate) async fn check_within(resolver: &Resolver, address: IpAddr, limit: Duration) -> Iprev {
+pub(crate) async fn check_with_timeout(
+    resolver: &Resolver,
+    address: IpAddr,
+    limit: Duration,
+) -> Iprev {
     let checked = tokio::time::timeout(limit, confirm(resolver, address)).await;
     checked.unwrap_or_else(|_| {
         let reason = timeout_reason(&format!("reverse name of {address}"), limit);
@@ -60,7 +64,7 @@ async fn confirm(resolver: &Resolver, address: IpAddr) -> Iprev {
         Answer::TempFail(reason) => {
             return Iprev::without_name(address, Outcome::TempError, reason);
         }
-        // RFC 8601 section 2.7.3.
+        // A missing PTR record is a permerror (RFC 8601 section 2.7.3).
         Answer::NoRecords | Answer::NoDomain => {
             let reason = "the address has no PTR record".into();
             return Iprev::without_name(address, Outcome::PermError, reason);
@@ -72,7 +76,7 @@ async fn confirm(resolver: &Resolver, address: IpAddr) -> Iprev {
     iprev.names.clone_from(&names);
     let mut lookups = FuturesUnordered::new();
     for name in names {
-        lookups.push(async move { (addresses(resolver, &name, address).await, name) });
+        lookups.push(async move { (addresses_in_family(resolver, &name, address).await, name) });
     }
     while let Some((answer, name)) = lookups.next().await {
         match answer {
@@ -89,8 +93,12 @@ async fn confirm(resolver: &Resolver, address: IpAddr) -> Iprev {
     iprev
 }
 
-/// The addresses of a name in the family of `like`.
-pub(crate) async fn addresses(resolver: &Resolver, name: &str, like: IpAddr) -> Answer<IpAddr> {
+/// Looks up the addresses of `name` in the same IP family as `like`.
+pub(crate) async fn addresses_in_family(
+    resolver: &Resolver,
+    name: &str,
+    like: IpAddr,
+) -> Answer<IpAddr> {
     fn widen<T: Into<IpAddr>>(answer: Answer<T>) -> Answer<IpAddr> {
         match answer {
             Answer::Found(found) => Answer::Found(found.into_iter().map(Into::into).collect()),

@@ -31,8 +31,8 @@ pub use results::Results;
 pub use text::shared_labels;
 pub use verification::{Verification, Verifier};
 
-/// Timeout for the lookups of a check. They run concurrently, so no message waits longer. RFC 7208
-/// section 4.6.4 asks for at least this much.
+/// Timeout for the DNS lookups of one authentication check. The checks run concurrently, so no
+/// message waits longer. RFC 7208 section 4.6.4 asks for at least 20 seconds.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The result of an authentication check (RFC 8601 section 2.7).
@@ -48,7 +48,7 @@ pub enum Outcome {
     SoftFail,
     /// SPF: the domain asserts nothing. DKIM: the signature cannot be read.
     Neutral,
-    /// DKIM: the signature is not acceptable here.
+    /// DKIM: the signature is rejected by local policy.
     Policy,
     /// A DNS lookup failed; a retry may succeed.
     TempError,
@@ -86,7 +86,8 @@ fn timeout_reason(what: &str, deadline: Duration) -> String {
 
 /// The reason for a lookup whose task ended early.
 const LOOKUP_ABORTED: &str = "the lookup broke off";
-/// The reason for skipping SPF and iprev.
+/// The reason text reported when SPF and iprev are skipped because the client's address is unknown.
 const UNKNOWN_CLIENT: &str = "client address not known";
-/// The reason for a DMARC temperror when the record itself was found.
-const UNDECIDED: &str = "SPF or DKIM of this domain could not be checked";
+/// The reason text of a DMARC temperror where the DMARC record was found, but an SPF, DKIM or
+/// alignment lookup failed.
+const ALIGNMENT_UNDECIDED: &str = "SPF or DKIM of this domain could not be checked";

@@ -16,7 +16,8 @@ pub struct Results {
     pub helo: SpfResult,
     /// SPF for MAIL FROM; `None` for the null sender.
     pub mail_from: Option<SpfResult>,
-    /// The signatures, in the order of the header; those beyond the limit share one last result.
+    /// One result per DKIM signature, in header order. Signatures beyond the per-message limit
+    /// share one final result.
     pub dkim: Vec<DkimResult>,
     /// The ARC chain. It does not affect DMARC.
     pub arc: ArcResult,
@@ -26,8 +27,8 @@ pub struct Results {
 }
 
 impl Results {
-    /// SPF for MAIL FROM, or for HELO where the sender is null (RFC 7208 section 2.4): the one that
-    /// counts for DMARC.
+    /// Returns the SPF result that DMARC uses: that of MAIL FROM, or of HELO for the null sender
+    /// (RFC 7208 section 2.4).
     pub fn spf(&self) -> &SpfResult {
         self.mail_from.as_ref().unwrap_or(&self.helo)
     }
@@ -54,8 +55,9 @@ impl Results {
         self.dmarc().disposition
     }
 
-    /// Returns the reply text, one line of ASCII, if the disposition is to reject.
-    pub fn refusal(&self) -> Option<String> {
+    /// Returns the SMTP reply text (one line of ASCII) if the DMARC disposition is to reject the
+    /// message.
+    pub fn rejection_text(&self) -> Option<String> {
         let dmarc = self.dmarc();
         (dmarc.disposition == Policy::Reject).then(|| match &dmarc.domain {
             Some(domain) => format!(

@@ -8,18 +8,19 @@ pub(crate) const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
 /// Returns whether `name`, without a trailing dot, has valid lengths for a DNS query.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_valid_dns_name(name: &str) -> bool {
     let fits = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len());
     name.len() <= NAME_BYTES_MAX && name.split('.').all(fits)
 }
 
-/// A domain as lower-case A-labels (RFC 8616 section 3).
+/// Normalizes a domain to lower-case A-labels (RFC 8616 section 3). Returns `None` if the domain is
+/// invalid.
 pub(crate) fn domain(text: &str) -> Option<String> {
     let domain = Domain::parse(text).ok()?;
     Some(domain.as_str().to_owned())
 }
 
-/// Whether `name` is `parent` or lies below it; both in lower case.
+/// Returns whether `name` is `parent` or a subdomain of it. Both must be in lower case.
 pub(crate) fn is_within(name: &str, parent: &str) -> bool {
     let below = name.strip_suffix(parent);
     below.is_some_and(|below| below.is_empty() || below.ends_with('.'))
@@ -40,7 +41,8 @@ pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
     text.iter().take(bytes_max).map(shown).collect()
 }
 
-/// The first `bytes_max` bytes, with `%XX` for each that is not printable ASCII or is `reserved`.
+/// Returns the first `bytes_max` bytes of `text`, percent-encoding each byte that is not printable
+/// ASCII or is in `reserved`.
 pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String {
     let mut shown = String::new();
     for &byte in text.iter().take(bytes_max) {
@@ -54,7 +56,7 @@ pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String 
 }
 
 /// Parses a string of digits, saturating on overflow.
-pub(crate) fn number(text: &str) -> Option<u64> {
+pub(crate) fn parse_number(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().unwrap_or(u64::MAX))
 }

@@ -26,7 +26,7 @@ pub fn is_record(text: &[u8]) -> bool {
     tag(&first).is_some_and(|(name, value)| name == "v" && value == "DMARC1")
 }
 
-/// The tags of a record in their order, with names in lower case.
+/// Returns the tags of a DMARC record in order, as pairs of lower-case name and value.
 pub fn tags(text: &str) -> impl Iterator<Item = (String, &str)> {
     text.split(';').filter_map(tag)
 }
@@ -36,8 +36,8 @@ fn tag(text: &str) -> Option<(String, &str)> {
     Some((name.trim_ascii().to_ascii_lowercase(), value.trim_ascii()))
 }
 
-/// Parses a record that has only this tag, whose value is a keyword. Tags are parsed one at a time
-/// because `mail-auth` discards a whole record for one invalid value.
+/// Parses one keyword-valued DMARC tag by giving `mail-auth` a record with only that tag. Tags are
+/// parsed one at a time because `mail-auth` discards a whole record for one invalid value.
 pub(crate) fn parse_tag(name: &str, value: &str) -> Option<Dmarc> {
     // `mail-auth` would skip white space inside the keyword.
     if !value.bytes().all(|byte| byte.is_ascii_alphabetic()) {
@@ -46,7 +46,8 @@ pub(crate) fn parse_tag(name: &str, value: &str) -> Option<Dmarc> {
     Dmarc::parse(format!("v=DMARC1; {name}={value}").as_bytes()).ok()
 }
 
-/// Whether a record is that of a public suffix domain (`psd=`); `None` if it does not say.
+/// Returns whether a DMARC record belongs to a public suffix domain (`psd=`), or `None` if the tag
+/// is absent, invalid or `u`.
 pub(crate) fn psd(text: &str) -> Option<bool> {
     let (name, value) = tags(text).find(|(name, _)| name == "psd")?;
     match parse_tag(&name, value)?.psd {
@@ -56,7 +57,7 @@ pub(crate) fn psd(text: &str) -> Option<bool> {
     }
 }
 
-/// Lookups that share one deadline.
+/// Runs the DNS lookups of DMARC tree walks under one shared deadline.
 #[derive(Debug)]
 pub(crate) struct Lookups {
     resolver: Resolver,
@@ -85,7 +86,7 @@ impl Lookups {
         }
     }
 
-    /// Whether a domain exists (RFC 9989 section 3.2.13); `None` without an answer.
+    /// Returns whether a domain exists (RFC 9989 section 3.2.13), or `None` if the lookup fails.
     pub(crate) async fn exists(&self, domain: &str) -> Option<bool> {
         match timeout_at(self.deadline, self.resolver.ipv4(domain)).await {
             Ok(Answer::Found(_) | Answer::NoRecords) => Some(true),
@@ -95,12 +96,12 @@ impl Lookups {
     }
 
     pub(crate) async fn walk(&self, start: &str) -> TreeWalk {
-        self.visit(start, &targets(start)).await
+        self.visit(start, &walk_domains(start)).await
     }
 
     /// Walks the tree as if `start` had no record.
     pub(crate) async fn walk_parents(&self, start: &str) -> TreeWalk {
-        self.visit(start, &targets(start)[1..]).await
+        self.visit(start, &walk_domains(start)[1..]).await
     }
 
     async fn visit(&self, start: &str, targets: &[&str]) -> TreeWalk {
@@ -111,8 +112,9 @@ impl Lookups {
         for &domain in targets {
             let records = match self.records(domain).await {
                 Ok(records) => records,
-                // A record directly below a top-level domain marks the organizational domain,
-                // unless one organization owns the whole top-level domain.
+                // Ignore a failed lookup at the top-level domain if the domain directly below it
+                // has a record. That domain is the organizational domain, unless one organization
+                // owns the whole top-level domain.
                 Err(_) if !domain.contains('.') && walk.ends_directly_below(domain) => break,
                 Err(error) => {
                     walk.failure = Some(error);
@@ -148,7 +150,8 @@ impl Lookups {
 }
 
 impl TreeWalk {
-    /// RFC 9989 section 4.10.2. A record with `psd` ends the walk, so the last one decides.
+    /// Returns the organizational domain (RFC 9989 section 4.10.2). A record with a `psd` tag ends
+    /// the walk, so the last record found decides.
     pub(crate) fn organizational_domain(&self) -> Result<String, LookupError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -177,8 +180,8 @@ fn parents(domain: &str) -> impl Iterator<Item = &str> {
     dots.map(move |(at, _)| &domain[at + 1..])
 }
 
-/// The domains whose records a walk looks up, `start` first.
-fn targets(start: &str) -> Vec<&str> {
+/// Returns the domains whose DMARC records a tree walk looks up, beginning with `start`.
+fn walk_domains(start: &str) -> Vec<&str> {
     let skipped = parents(start).count().saturating_sub(QUERIES_MAX - 1);
     let rest = parents(start).skip(skipped);
     std::iter::once(start).chain(rest).collect()

@@ -67,9 +67,10 @@ impl Verifier {
         let (of_helo, of_sender) = verification.identities.clone();
         let (resolver, limit, helo) = (self.resolver.clone(), self.deadline, helo.to_owned());
         let envelope = tokio::spawn(async move {
-            let check = |identity| spf::check_within(&resolver, client, &helo, identity, limit);
+            let check =
+                |identity| spf::check_with_timeout(&resolver, client, &helo, identity, limit);
             tokio::join!(
-                iprev::check_within(&resolver, client, limit),
+                iprev::check_with_timeout(&resolver, client, limit),
                 check(of_helo),
                 async { Some(check(of_sender?).await) },
             )
@@ -129,8 +130,10 @@ impl Verification {
 
     /// Completes the verification after the last chunk. Takes no longer than the deadline.
     pub async fn finish(self) -> Results {
-        // Created first, so that its deadline includes the wait for the other lookups.
-        let mut checker = AlignmentChecker::within(&self.verifier.resolver, self.verifier.deadline);
+        // Create the alignment checker first, so that its deadline includes the wait for the other
+        // lookups.
+        let mut checker =
+            AlignmentChecker::with_timeout(&self.verifier.resolver, self.verifier.deadline);
         let body = self.body.finish();
         let dkim = self.signatures.finish(&body).await;
         let arc = self.arc.finish(&body).await;
@@ -155,7 +158,7 @@ impl Verification {
         for (author, policy) in self.authors.domains.into_iter().zip(self.policies) {
             let found = match policy.await {
                 Ok((found, organization)) => {
-                    checker.remember(&author, organization);
+                    checker.cache_organizational_domain(&author, organization);
                     found
                 }
                 Err(_) => Discovery::TempFail(LOOKUP_ABORTED.into()),
@@ -166,8 +169,8 @@ impl Verification {
             results.dmarc.push(judged);
         }
         results.dmarc.sort_by_key(|dmarc| Reverse(dmarc.severity()));
-        // A forger can list their own domain next to the forged one, and many filters only search
-        // for `dmarc=pass`.
+        // Omit DMARC passes unless every From domain passed. A forger can list their own domain
+        // next to the forged one, and many filters only search for `dmarc=pass`.
         if results.dmarc().outcome != Outcome::Pass {
             results.dmarc.retain(|dmarc| dmarc.outcome != Outcome::Pass);
         }

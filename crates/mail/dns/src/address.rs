@@ -58,7 +58,7 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, ParseServerError> {
     }
     match (address.parse(), scope) {
         (Ok(IpAddr::V6(ip)), Some(scope)) => {
-            Ok(SocketAddrV6::new(ip, port, 0, interface(scope)?).into())
+            Ok(SocketAddrV6::new(ip, port, 0, interface_index(scope)?).into())
         }
         (Ok(ip), None) => Ok(SocketAddr::new(ip, port)),
         (Err(_), None)
@@ -74,7 +74,7 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, ParseServerError> {
 }
 
 /// Returns the index of a network interface, given its name or index.
-fn interface(scope: &str) -> Result<u32, ParseServerError> {
+fn interface_index(scope: &str) -> Result<u32, ParseServerError> {
     if let Ok(number) = scope.parse() {
         return Ok(number);
     }

@@ -8,7 +8,7 @@ use rand::RngExt;
 /// One MX record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MxHost {
-    /// Lower is preferred.
+    /// The MX preference. Hosts with lower values are tried first.
     pub preference: u16,
     /// The host's name, lower case, without final dot.
     pub host: String,

@@ -18,7 +18,8 @@ use crate::network::Network;
 use crate::records::Dnssec;
 use crate::{AddressAnswer, Error, name as names, system_settings};
 
-/// Maximum servers queried per zone. The root has 13, and no zone needs more.
+/// Maximum number of authoritative servers queried per zone. The root zone has 13, and no zone
+/// needs more.
 const SERVERS_MAX: usize = 13;
 /// Maximum addresses tried per server.
 const ADDRESSES_MAX: usize = 4;
@@ -46,7 +47,7 @@ pub enum TxtAnswer {
 pub struct AuthoritativeResolver {
     network: Network,
     port: u16,
-    may_ask: fn(IpAddr) -> bool,
+    is_address_allowed: fn(IpAddr) -> bool,
 }
 
 impl AuthoritativeResolver {
@@ -55,7 +56,7 @@ impl AuthoritativeResolver {
         AuthoritativeResolver {
             network: Network::from_system(system_settings(), false),
             port: DNS_PORT,
-            may_ask: |_| true,
+            is_address_allowed: |_| true,
         }
     }
 
@@ -70,7 +71,7 @@ impl AuthoritativeResolver {
         Ok(AuthoritativeResolver {
             network: Network::with_name_servers(system_settings(), servers, false, None),
             port: DNS_PORT,
-            may_ask: |_| true,
+            is_address_allowed: |_| true,
         })
     }
 
@@ -80,10 +81,14 @@ impl AuthoritativeResolver {
         self
     }
 
-    /// Asks the servers of zones only at addresses that `may_ask` accepts. A zone's owner chooses
-    /// these addresses. The resolvers are not restricted.
-    pub fn restricted_to(mut self, may_ask: fn(IpAddr) -> bool) -> AuthoritativeResolver {
-        self.may_ask = may_ask;
+    /// Restricts queries to authoritative servers to the addresses that `is_address_allowed`
+    /// accepts, because a zone's owner chooses those addresses. Queries to the recursive resolvers
+    /// are not restricted.
+    pub fn restricted_to(
+        mut self,
+        is_address_allowed: fn(IpAddr) -> bool,
+    ) -> AuthoritativeResolver {
+        self.is_address_allowed = is_address_allowed;
         self
     }
 
@@ -97,20 +102,26 @@ impl AuthoritativeResolver {
     /// servers cannot be determined, that failure is the only entry.
     pub async fn txt(&self, name: &str) -> Vec<(String, TxtAnswer)> {
         match names::parse(name) {
-            Some(name) => self.follow(&name, &mut { ALIASES_MAX }).await,
+            Some(name) => self.txt_following_cnames(&name, &mut { ALIASES_MAX }).await,
             None => vec![(name.to_owned(), TxtAnswer::Missing)],
         }
     }
 
-    /// All branches share the budget of `aliases`: each server may name another target.
-    async fn follow(&self, name: &Name, aliases: &mut u8) -> Vec<(String, TxtAnswer)> {
+    /// Queries each authoritative server for the TXT records of `name`, following CNAMEs. `aliases`
+    /// is the number of CNAMEs that may still be followed. All branches share that budget, because
+    /// each server may return a different target.
+    async fn txt_following_cnames(
+        &self,
+        name: &Name,
+        aliases: &mut u8,
+    ) -> Vec<(String, TxtAnswer)> {
         let servers = match self.servers(name).await {
             Ok(servers) => servers,
             Err(error) => return vec![(name.to_string(), TxtAnswer::TempFail(error.to_string()))],
         };
         let mut answers = Vec::new();
         let mut targets: Vec<Name> = Vec::new();
-        for (server, response) in self.ask_all(servers, name).await {
+        for (server, response) in self.query_all(servers, name).await {
             match response {
                 ServerAnswer::Answer(answer) => answers.push((server, answer)),
                 ServerAnswer::Alias(target) if !targets.contains(&target) => targets.push(target),
@@ -124,7 +135,7 @@ impl AuthoritativeResolver {
                 continue;
             }
             *aliases -= 1;
-            answers.extend(Box::pin(self.follow(&target, aliases)).await);
+            answers.extend(Box::pin(self.txt_following_cnames(&target, aliases)).await);
         }
         answers
     }
@@ -144,7 +155,8 @@ impl AuthoritativeResolver {
                         })
                         .take(SERVERS_MAX)
                         .collect();
-                    // No NS records of its own means an alias, so continue with the parent.
+                    // A response without NS records for `apex` itself means that `apex` is a CNAME,
+                    // so continue with its parent.
                     if !servers.is_empty() {
                         return Ok(servers);
                     }
@@ -160,7 +172,7 @@ impl AuthoritativeResolver {
     }
 
     /// Queries all servers concurrently.
-    async fn ask_all(&self, servers: Vec<Name>, name: &Name) -> Vec<(String, ServerAnswer)> {
+    async fn query_all(&self, servers: Vec<Name>, name: &Name) -> Vec<(String, ServerAnswer)> {
         let mut tasks = JoinSet::new();
         let mut responses: Vec<(String, ServerAnswer)> = Vec::new();
         for server in servers {
@@ -177,7 +189,7 @@ impl AuthoritativeResolver {
                     continue;
                 }
             };
-            addresses.retain(|address| (self.may_ask)(*address));
+            addresses.retain(|address| (self.is_address_allowed)(*address));
             if addresses.is_empty() {
                 responses.push((host, none("its address is not allowed".into())));
                 continue;
@@ -192,7 +204,7 @@ impl AuthoritativeResolver {
                 let mut reason = String::new();
                 for address in addresses.into_iter().take(ADDRESSES_MAX) {
                     let server = SocketAddr::new(address, port);
-                    match question.ask_authoritative(server).await {
+                    match question.query_authoritative(server).await {
                         Ok(message) => match interpret_response(&message, &name) {
                             ServerAnswer::Answer(TxtAnswer::TempFail(text)) => reason = text,
                             responses => return (host, responses),
@@ -296,28 +308,29 @@ mod tests {
 
     #[test]
     fn only_authoritative_response_proves_absence() {
-        let asked = name("s.test.");
+        let query_name = name("s.test.");
         for (code, authoritative) in [
             (ResponseCode::ServFail, true),
             (ResponseCode::Refused, true),
             (ResponseCode::NoError, false),
             (ResponseCode::NXDomain, false),
         ] {
-            let said = interpret_response(&answer(code, authoritative, Vec::new()), &asked);
+            let interpreted =
+                interpret_response(&answer(code, authoritative, Vec::new()), &query_name);
             assert!(
-                matches!(said, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
-                "{code}, {authoritative}: {said:?}"
+                matches!(interpreted, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
+                "{code}, {authoritative}: {interpreted:?}"
             );
         }
         for code in [ResponseCode::NoError, ResponseCode::NXDomain] {
-            let said = interpret_response(&answer(code, true, Vec::new()), &asked);
-            assert_eq!(said, ServerAnswer::Answer(TxtAnswer::Missing));
+            let interpreted = interpret_response(&answer(code, true, Vec::new()), &query_name);
+            assert_eq!(interpreted, ServerAnswer::Answer(TxtAnswer::Missing));
         }
     }
 
     #[test]
     fn joins_txt_strings_and_follows_cnames() {
-        let asked = name("s.test.");
+        let query_name = name("s.test.");
         let records = vec![
             alias("s.test.", "t.test."),
             txt("t.test.", 300, &["v=DK", "IM1"]),
@@ -325,7 +338,7 @@ mod tests {
             txt("u.test.", 1, &["a stranger's"]),
         ];
         assert_eq!(
-            interpret_response(&answer(ResponseCode::NoError, true, records), &asked),
+            interpret_response(&answer(ResponseCode::NoError, true, records), &query_name),
             ServerAnswer::Answer(TxtAnswer::Found {
                 texts: vec!["v=DKIM1".into(), "other".into()],
                 ttl: 60
@@ -333,14 +346,15 @@ mod tests {
         );
         let records = vec![alias("s.test.", "t.example.")];
         assert_eq!(
-            interpret_response(&answer(ResponseCode::NoError, true, records), &asked),
+            interpret_response(&answer(ResponseCode::NoError, true, records), &query_name),
             ServerAnswer::Alias(name("t.example."))
         );
         let circle = vec![alias("s.test.", "t.test."), alias("t.test.", "s.test.")];
-        let said = interpret_response(&answer(ResponseCode::NoError, true, circle), &asked);
+        let interpreted =
+            interpret_response(&answer(ResponseCode::NoError, true, circle), &query_name);
         assert!(
-            matches!(said, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
-            "{said:?}"
+            matches!(interpreted, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
+            "{interpreted:?}"
         );
     }
 }

@@ -84,7 +84,7 @@ impl Resolver {
         merge_families(v4, v6)
     }
 
-    /// The TLSA records at a name such as `_25._tcp.mx.example`, and whether the answer is secure.
+    /// Looks up the TLSA records at a name such as `_25._tcp.mx.example`, with their DNSSEC status.
     pub async fn tlsa(&self, name: &str) -> Validated<Answer<Tlsa>> {
         let found = self.records(name, Type::Tlsa, Dnssec::Asked).await;
         found.map(|answer| {
@@ -103,8 +103,8 @@ impl Resolver {
             Answer::TempFail(reason) => return HostTlsa::TempFail(reason),
         };
         let mut none = HostTlsa::Insecure;
-        // RFC 7672 section 2.2.3: the first base with secure records counts. An alias of the TLSA
-        // name changes no base.
+        // RFC 7672 section 2.2.3: use the first base domain that has DNSSEC-validated TLSA records.
+        // A CNAME at the TLSA name does not change the base domain.
         for base in bases {
             let found = self.tlsa(&format!("_{port}._tcp.{base}")).await;
             none = match (found.answer, found.secure) {

@@ -72,7 +72,7 @@ pub enum ResolveHostError {
     /// A scripted resolver has no address for this host.
     #[error("no address of the declared server {0}")]
     NotScripted(String),
-    /// A scripted resolver was told to fail with this reason.
+    /// A scripted (test) resolver is configured to fail with this reason.
     #[error("{0}")]
     ScriptedFailure(String),
 }
@@ -120,7 +120,7 @@ pub(crate) struct ServerError {
     pub(crate) kind: ServerErrorKind,
 }
 
-/// How a server failed. Each message follows the server's address.
+/// How a name server failed. The error messages are written to follow the server's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ServerErrorKind {
     #[error(transparent)]

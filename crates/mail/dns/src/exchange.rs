@@ -19,7 +19,7 @@ use crate::records::Dnssec;
 use crate::socket::QueryRuntime;
 
 /// Timeout for a query to an authoritative server.
-const ZONE_TIMEOUT: Duration = Duration::from_secs(3);
+const AUTHORITATIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// UDP retransmission interval. A response to any transmission is accepted.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
 /// Timeout for TCP, which firewalls may drop silently. The query is then retried with EDNS.
@@ -30,7 +30,7 @@ const EDNS_PAYLOAD_BYTES: u16 = 1232;
 /// A DNS query with its flags.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
-    /// Name and type.
+    /// The queried name and record type.
     pub(crate) query: Query,
     /// Whether recursion is desired.
     pub(crate) recursive: bool,
@@ -41,7 +41,7 @@ pub(crate) struct Question {
 impl Question {
     /// Queries an authoritative server and returns its response, whatever the code. Retries without
     /// EDNS if the server rejects EDNS or does not respond, which hickory does not do.
-    pub(crate) async fn ask_authoritative(
+    pub(crate) async fn query_authoritative(
         &self,
         server: SocketAddr,
     ) -> Result<Message, TransportError> {
@@ -51,14 +51,14 @@ impl Question {
                 ResponseCode::FormErr | ResponseCode::NotImp | ResponseCode::BADVERS
             )
         };
-        match self.ask(server, true, ZONE_TIMEOUT).await {
+        match self.send(server, true, AUTHORITATIVE_TIMEOUT).await {
             Ok(response) if !rejects_edns(&response) => Ok(response),
-            _ => self.ask(server, false, ZONE_TIMEOUT).await,
+            _ => self.send(server, false, AUTHORITATIVE_TIMEOUT).await,
         }
     }
 
     /// Queries `server` and returns its response, whatever the code.
-    pub(crate) async fn ask(
+    pub(crate) async fn send(
         &self,
         server: SocketAddr,
         edns: bool,
@@ -104,7 +104,8 @@ impl Question {
             .with_timeout(Some(limit))
             // Retransmit until the timeout.
             .with_max_retries(u8::MAX)
-            // hickory's own choice could take a port that a listener is about to bind.
+            // Let the OS choose the source port. hickory's own choice could take a port that a
+            // listener is about to bind.
             .with_os_port_selection(true)
             .build();
         match client.send_message(self.request(edns)).first_answer().await {
@@ -123,7 +124,8 @@ impl Question {
         if response.metadata.truncation {
             return Err("the answer was cut".into());
         }
-        // Over TCP, hickory matches only the ID.
+        // Over TCP, hickory matches only the message ID, so check that the response is for this
+        // question.
         match &response.queries[..] {
             [] => response.queries.push(self.query.clone()),
             [query] if *query == self.query => {}

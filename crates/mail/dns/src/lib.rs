@@ -26,7 +26,7 @@ mod exchange;
 mod lookup;
 mod name;
 mod network;
-mod published;
+mod record_cache;
 mod records;
 mod resolv_conf;
 mod scripted;

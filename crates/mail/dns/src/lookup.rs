@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::error::LookupError;
 use crate::records::Dnssec;
 use crate::servers::Servers;
-use crate::{interleave, name, published};
+use crate::{interleave, name, record_cache};
 
 /// Maximum length of a CNAME chain.
 pub(crate) const ALIASES_MAX: usize = 8;
@@ -27,7 +27,8 @@ pub(crate) const ALIASES_MAX: usize = 8;
 pub(crate) const IPV6_EXTRA_WAIT: Duration = Duration::from_millis(300);
 /// How long to skip AAAA queries for a name after one failed or was slow.
 const IPV6_BACKOFF: Duration = Duration::from_secs(300);
-/// Maximum names in AAAA backoff. Further names incur the wait every time.
+/// Maximum number of names for which AAAA queries are skipped after a failure. Lookups of further
+/// names wait for the AAAA response every time.
 const IPV6_BACKOFF_NAMES_MAX: usize = 10_000;
 
 /// Why a lookup returned no records.
@@ -46,7 +47,7 @@ pub(crate) enum LookupMiss {
 pub(crate) struct Lookup {
     pub(crate) servers: Servers,
     cache: Option<ResponseCache>,
-    pub(crate) published: published::Cache,
+    pub(crate) published: record_cache::Cache,
     /// Names whose AAAA queries go unanswered, with the end of their backoff.
     ipv6_backoffs: Mutex<HashMap<Name, Instant>>,
 }
@@ -64,7 +65,7 @@ impl Lookup {
         Lookup {
             servers,
             cache,
-            published: published::Cache::default(),
+            published: record_cache::Cache::default(),
             ipv6_backoffs: Mutex::default(),
         }
     }
@@ -95,7 +96,7 @@ impl Lookup {
         let answer = match known {
             Some(known) => known,
             None => {
-                let answer = self.servers.ask(query, Dnssec::Ignored).await;
+                let answer = self.servers.query(query, Dnssec::Ignored).await;
                 let answer = answer.map_err(LookupMiss::Failed)?;
                 let answer = DnsResponse::from_message(answer).map_err(NetError::from);
                 let answer =
@@ -106,7 +107,7 @@ impl Lookup {
                 answer
             }
         };
-        answer.map_err(|error| missing(&error))
+        answer.map_err(|error| classify_miss(&error))
     }
 
     /// Returns the addresses of a fully qualified name, alternating between IPv4 and IPv6. The list
@@ -123,7 +124,7 @@ impl Lookup {
             let (lookup, name) = (self.clone(), name.clone());
             tokio::spawn(async move { lookup.ipv6(&name).await })
         });
-        let v4 = self.family(&name, RecordType::A).await;
+        let v4 = self.addresses_of_type(&name, RecordType::A).await;
         let v6 = match v6 {
             None if v4.is_ok() => Err(LookupMiss::Records),
             None => self.ipv6(&name).await,
@@ -147,7 +148,11 @@ impl Lookup {
         merge_families(v4, v6)
     }
 
-    async fn family(&self, name: &Name, kind: RecordType) -> Result<Vec<IpAddr>, LookupMiss> {
+    async fn addresses_of_type(
+        &self,
+        name: &Name,
+        kind: RecordType,
+    ) -> Result<Vec<IpAddr>, LookupMiss> {
         let records = self.records(name, kind).await?;
         let address = |record: &Record| match &record.data {
             RData::A(a) => Some(IpAddr::V4(a.0)),
@@ -158,7 +163,7 @@ impl Lookup {
     }
 
     async fn ipv6(&self, name: &Name) -> Result<Vec<IpAddr>, LookupMiss> {
-        let found = self.family(name, RecordType::AAAA).await;
+        let found = self.addresses_of_type(name, RecordType::AAAA).await;
         match &found {
             Err(LookupMiss::Failed(_)) => self.start_ipv6_backoff(name),
             _ => {
@@ -188,7 +193,7 @@ impl Lookup {
 
 /// Classifies an error. Only NXDOMAIN or an empty NOERROR response proves absence; anything else is
 /// a failed lookup.
-fn missing(error: &NetError) -> LookupMiss {
+fn classify_miss(error: &NetError) -> LookupMiss {
     match error {
         NetError::Dns(DnsError::NoRecordsFound(none))
             if none.response_code == ResponseCode::NXDomain =>

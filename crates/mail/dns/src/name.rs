@@ -26,7 +26,7 @@ pub(crate) fn parse(text: &str) -> Option<Name> {
         };
         labels.last_mut()?.push(byte);
     }
-    // The final dot.
+    // Drop the empty label that follows a trailing dot.
     if labels.len() > 1 && labels.last().is_some_and(Vec::is_empty) {
         labels.pop();
     }

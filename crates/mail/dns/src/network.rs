@@ -145,7 +145,7 @@ impl Network {
         let (mut tried, mut failures) = (Vec::new(), Vec::new());
         for candidate in settings.conf.candidates(host) {
             // Search domains come from the system, so use its name servers for them.
-            let networks = match (&self.local, candidate.searched) {
+            let networks = match (&self.local, candidate.from_search_list) {
                 (Some(local), true) => vec![&**local],
                 (Some(local), false) => vec![self, &**local],
                 (None, _) => vec![self],
@@ -165,8 +165,8 @@ impl Network {
                     }
                 }
             }
-            // An unreachable server would fail for the next name too, and might have known this
-            // one.
+            // Stop searching if the server is unreachable. It would fail for the next candidate
+            // too, and the current candidate may exist.
             if silent {
                 break;
             }

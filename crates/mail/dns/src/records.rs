@@ -74,7 +74,8 @@ impl<T> Validated<T> {
 pub struct Tlsa {
     /// Certificate usage: 2 for a trust anchor, 3 for the server's own certificate.
     pub usage: u8,
-    /// 0: the whole certificate; 1: its public key.
+    /// The part of the certificate that is matched: 0 for the whole certificate, 1 for its public
+    /// key.
     pub selector: u8,
     /// Matching type: 0 for an exact match, 1 for SHA-256, 2 for SHA-512.
     pub matching: u8,
@@ -111,8 +112,8 @@ pub(crate) enum Dnssec {
     Asked,
 }
 
-/// The labels of an address in the order of the reverse tree, without a zone: `1.2.0.192`, or 32
-/// nibbles (RFC 5782 section 2).
+/// Formats an address as reversed DNS labels, without a zone: `1.2.0.192` for IPv4, or 32 nibbles
+/// for IPv6 (RFC 5782 section 2).
 pub fn reversed(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -137,7 +138,7 @@ pub(crate) fn reverse_name(address: IpAddr) -> String {
 impl Resolver {
     /// Looks up the TXT records of a fully qualified name, concatenating the strings of each.
     pub async fn txt(&self, name: &str) -> Answer<Vec<u8>> {
-        let answer = self.plain(name, Type::Txt).await;
+        let answer = self.records_without_dnssec(name, Type::Txt).await;
         answer.filter_map(|data| match data {
             RecordValue::Text(text) => Some(text),
             _ => None,
@@ -146,7 +147,7 @@ impl Resolver {
 
     /// Looks up the A records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv4(&self, name: &str) -> Answer<Ipv4Addr> {
-        let answer = self.plain(name, Type::A).await;
+        let answer = self.records_without_dnssec(name, Type::A).await;
         answer.filter_map(|data| match data {
             RecordValue::Address(IpAddr::V4(address)) => Some(address),
             _ => None,
@@ -155,7 +156,7 @@ impl Resolver {
 
     /// Looks up the AAAA records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv6(&self, name: &str) -> Answer<Ipv6Addr> {
-        let answer = self.plain(name, Type::Aaaa).await;
+        let answer = self.records_without_dnssec(name, Type::Aaaa).await;
         answer.filter_map(|data| match data {
             RecordValue::Address(IpAddr::V6(address)) => Some(address),
             _ => None,
@@ -164,7 +165,9 @@ impl Resolver {
 
     /// Looks up the PTR names of an address, in lower case and without a trailing dot.
     pub async fn ptr(&self, address: IpAddr) -> Answer<String> {
-        let answer = self.plain(&reverse_name(address), Type::Ptr).await;
+        let answer = self
+            .records_without_dnssec(&reverse_name(address), Type::Ptr)
+            .await;
         answer.filter_map(|data| match data {
             RecordValue::Name(name) => Some(name),
             _ => None,
@@ -173,14 +176,14 @@ impl Resolver {
 
     /// Looks up all MX records of a fully qualified name, unordered. A null MX has an empty host.
     pub async fn mx_records(&self, name: &str) -> Answer<MxHost> {
-        let answer = self.plain(name, Type::Mx).await;
+        let answer = self.records_without_dnssec(name, Type::Mx).await;
         answer.filter_map(|data| match data {
             RecordValue::Mx(host) => Some(host),
             _ => None,
         })
     }
 
-    async fn plain(&self, name: &str, kind: Type) -> Answer<RecordValue> {
+    async fn records_without_dnssec(&self, name: &str, kind: Type) -> Answer<RecordValue> {
         self.records(name, kind, Dnssec::Ignored).await.answer
     }
 

@@ -12,7 +12,7 @@ use hickory_resolver::proto::rr::RecordType;
 use crate::servers::{ATTEMPTS, TIMEOUT};
 use crate::{ParseServerError, interleave, name, parse_server};
 
-/// Bounds of the system's own resolver for `ndots`, `timeout` (seconds) and `attempts`.
+/// The system resolver's upper limits for the `ndots`, `timeout` (seconds) and `attempts` options.
 const NDOTS_MAX: usize = 15;
 const TIMEOUT_MAX: u64 = 30;
 const ATTEMPTS_MAX: u32 = 5;
@@ -38,7 +38,7 @@ pub(crate) struct Candidate {
     /// The name, without a trailing dot.
     pub(crate) name: String,
     /// Whether the name was built from the search list.
-    pub(crate) searched: bool,
+    pub(crate) from_search_list: bool,
 }
 
 impl ResolvConf {
@@ -48,7 +48,7 @@ impl ResolvConf {
         // The parser takes neither upper case nor commas, which hand-written files contain.
         let text = normalize_lines(text).replace(',', " ");
         let domain = hostname.split_once('.').map_or("", |(_, domain)| domain);
-        // Later lines override these defaults.
+        // Prepend the default search domain and options, so that lines in the file override them.
         let (timeout, lowercase) = (TIMEOUT.as_secs(), text.to_ascii_lowercase());
         let input =
             format!("search {domain}\noptions timeout:{timeout} attempts:{ATTEMPTS}\n{lowercase}");
@@ -89,14 +89,14 @@ impl ResolvConf {
         let bare = host.strip_suffix('.').unwrap_or(host);
         let absolute = Candidate {
             name: bare.to_owned(),
-            searched: false,
+            from_search_list: false,
         };
         if bare != host || name::is_localhost(host) {
             return vec![absolute];
         }
         let searched = self.search.iter().map(|domain| Candidate {
             name: format!("{bare}.{domain}"),
-            searched: true,
+            from_search_list: true,
         });
         let mut all: Vec<Candidate> = searched.collect();
         if bare.matches('.').count() >= self.ndots {
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_file_finds_services_by_their_short_names() {
+    fn pod_search_list_expands_short_service_names() {
         let conf = parse(
             "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 10.96.0.10\noptions ndots:5 timeout:1 attempts:3\n",
         );

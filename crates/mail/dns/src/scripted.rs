@@ -25,11 +25,11 @@ struct ScriptState {
     aliases: HashMap<String, String>,
     secure: HashMap<String, bool>,
     failing: HashSet<String>,
-    questions: usize,
+    query_count: usize,
 }
 
 impl Scripted {
-    /// Creates an empty script.
+    /// Creates a DNS test double with no names.
     pub fn new() -> Scripted {
         Scripted::default()
     }
@@ -133,9 +133,9 @@ impl Scripted {
         };
     }
 
-    /// How many lookups were answered so far.
-    pub fn questions(&self) -> usize {
-        self.lock().questions
+    /// Returns the number of lookups answered so far.
+    pub fn query_count(&self) -> usize {
+        self.lock().query_count
     }
 
     fn set(&self, name: &str, kind: Type, answer: Answer<RecordValue>) {
@@ -146,7 +146,7 @@ impl Scripted {
 
     pub(crate) fn mx(&self, domain: &str) -> MxAnswer {
         let mut state = self.lock();
-        let name = state.ask(domain).answer;
+        let name = state.count_query_and_follow_cnames(domain).answer;
         let set = state.mx.get(&name).cloned();
         set.unwrap_or_else(|| match state.default_answer(&name) {
             Answer::TempFail(reason) => MxAnswer::TempFail(reason),
@@ -157,7 +157,7 @@ impl Scripted {
 
     pub(crate) fn addresses(&self, host: &str) -> AddressAnswer {
         let mut state = self.lock();
-        let name = state.ask(host).answer;
+        let name = state.count_query_and_follow_cnames(host).answer;
         let set = state.addresses.get(&name).cloned();
         set.unwrap_or_else(|| match state.default_answer(&name) {
             Answer::TempFail(reason) => AddressAnswer::TempFail(reason),
@@ -168,7 +168,7 @@ impl Scripted {
 
     pub(crate) fn records(&self, name: &str, kind: Type) -> Validated<Answer<RecordValue>> {
         let mut state = self.lock();
-        let mut end = state.ask(name);
+        let mut end = state.count_query_and_follow_cnames(name);
         if kind == Type::Cname {
             end = Validated::insecure(canonical(name));
             end.secure = state.is_secure(&end.answer);
@@ -181,15 +181,14 @@ impl Scripted {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, ScriptState> {
-        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
         self.state.lock()
     }
 }
 
 impl ScriptState {
     /// Counts a query and returns the final CNAME target of `name`.
-    fn ask(&mut self, name: &str) -> Validated<String> {
-        self.questions += 1;
+    fn count_query_and_follow_cnames(&mut self, name: &str) -> Validated<String> {
+        self.query_count += 1;
         let mut end = Validated::insecure(canonical(name));
         end.secure = self.is_secure(&end.answer);
         for _ in 0..ALIASES_MAX {
@@ -241,8 +240,8 @@ impl ScriptState {
         })
     }
 
-    /// Returns the default answer for an unscripted type. `name` is where CNAME following ended or
-    /// gave up.
+    /// Returns the answer for a record type that has no scripted answer. `name` is the last name
+    /// reached by following CNAMEs.
     fn default_answer(&self, name: &str) -> Answer<RecordValue> {
         if self.aliases.contains_key(name) {
             Answer::TempFail(format!("{name} is an alias in a circle"))
@@ -269,7 +268,7 @@ mod tests {
     use crate::Resolver;
 
     #[tokio::test]
-    async fn an_unknown_name_does_not_exist_and_a_host_is_its_own_mx() {
+    async fn unknown_name_is_nxdomain_and_plain_host_has_no_mx() {
         let ip: IpAddr = "192.0.2.1".parse().expect("an address");
         let resolver = Resolver::scripted(
             Scripted::new()

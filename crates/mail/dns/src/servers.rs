@@ -28,15 +28,16 @@ pub(crate) const ATTEMPTS: u32 = 2;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an unresponsive server is queried last, so that not every query waits for it.
 const SERVER_BACKOFF: Duration = Duration::from_secs(30);
-/// How long an earlier server must have been failing before NXDOMAIN from a later one is trusted.
-/// The servers may know different names, and a restart must not bounce mail.
+/// How long a name server must have been failing before NXDOMAIN from a server listed after it is
+/// trusted. The servers may know different names, and a restart must not bounce mail.
 const DOWN_AFTER: Duration = Duration::from_secs(15 * 60);
-/// Minimum number of failures within that period. Deferred mail retries five times in its first 15
-/// minutes.
+/// Minimum number of failures, in addition to `DOWN_AFTER` having elapsed, before a name server
+/// counts as down. Deferred mail retries five times in its first 15 minutes.
 const DOWN_AFTER_FAILURES: u32 = 4;
-/// Failures closer together than this count as one.
+/// Failures of a name server that are closer together than this interval count as one.
 const FAILURE_MERGE_WINDOW: Duration = Duration::from_secs(30);
-/// Failures further apart than this start a new streak. Deferred mail retries at least hourly.
+/// A longer gap between two failures of a name server starts a new failure streak. Deferred mail
+/// retries at least hourly.
 const FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// An ordered list of name servers with failover.
@@ -68,23 +69,23 @@ struct ServerHealth {
 struct FailureStreak {
     since: Instant,
     last: Instant,
-    times: u32,
+    failures: u32,
 }
 
 impl FailureStreak {
     /// Returns the streak after another failure at `now`.
-    fn after(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
+    fn extended(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
         let begins = FailureStreak {
             since: now,
             last: now,
-            times: 1,
+            failures: 1,
         };
         let Some(before) = before else { return begins };
         match now.saturating_duration_since(before.last) {
             apart if apart < FAILURE_MERGE_WINDOW => before,
             apart if apart < FAILURE_STREAK_GAP_MAX => FailureStreak {
                 last: now,
-                times: before.times.saturating_add(1),
+                failures: before.failures.saturating_add(1),
                 ..before
             },
             _ => begins,
@@ -92,8 +93,8 @@ impl FailureStreak {
     }
 
     /// Returns whether the server has failed for long enough to count as down.
-    fn is_lasting(self, now: Instant) -> bool {
-        self.times >= DOWN_AFTER_FAILURES
+    fn is_down(self, now: Instant) -> bool {
+        self.failures >= DOWN_AFTER_FAILURES
             && now.saturating_duration_since(self.since) >= DOWN_AFTER
             && now.saturating_duration_since(self.last) < FAILURE_STREAK_GAP_MAX
     }
@@ -123,7 +124,11 @@ impl Servers {
     }
 
     /// Returns the first usable response, positive or negative.
-    pub(crate) async fn ask(&self, query: &Query, dnssec: Dnssec) -> Result<Message, LookupError> {
+    pub(crate) async fn query(
+        &self,
+        query: &Query,
+        dnssec: Dnssec,
+    ) -> Result<Message, LookupError> {
         let question = Question {
             query: query.clone(),
             recursive: true,
@@ -131,7 +136,8 @@ impl Servers {
         };
         // The last error of each server, by index.
         let mut failed: Vec<Option<ServerError>> = vec![None; self.all.len()];
-        let asked = tokio::time::timeout(QUERY_TIMEOUT, self.ask_all(&question, &mut failed)).await;
+        let asked =
+            tokio::time::timeout(QUERY_TIMEOUT, self.query_in_order(&question, &mut failed)).await;
         if let Ok(Some(answer)) = asked {
             return answer;
         }
@@ -144,14 +150,14 @@ impl Servers {
         }
     }
 
-    async fn ask_all(
+    async fn query_in_order(
         &self,
         question: &Question,
         failed: &mut [Option<ServerError>],
     ) -> Option<Result<Message, LookupError>> {
         for _ in 0..self.attempts {
             for index in self.order() {
-                match self.all[index].ask(question, self.timeout).await {
+                match self.all[index].query(question, self.timeout).await {
                     Ok(answer) => {
                         let is_absence = answer.metadata.response_code == ResponseCode::NXDomain;
                         let unconfirmed_nxdomain = is_absence
@@ -186,7 +192,7 @@ impl Servers {
         let mut earlier = self.all[..index].iter().zip(failed);
         let (first, error) =
             earlier.find(|(server, error)| match server.health.lock().failing {
-                Some(streak) => !streak.is_lasting(Instant::now()),
+                Some(streak) => !streak.is_down(Instant::now()),
                 None => error.is_some(),
             })?;
         let earlier = error.clone().unwrap_or(ServerError {
@@ -201,9 +207,9 @@ impl Servers {
 }
 
 impl Server {
-    async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
+    async fn query(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
         let start = Instant::now();
-        let result = question.ask(self.address.0, false, limit).await;
+        let result = question.send(self.address.0, false, limit).await;
         let mut health = self.health.lock();
         if result.is_ok() {
             health.last_response = Some(Instant::now());
@@ -229,7 +235,7 @@ impl Server {
         if health.failing.is_none() {
             tracing::debug!(text = error.to_string(), "a name server fails");
         }
-        health.failing = Some(FailureStreak::after(health.failing, start));
+        health.failing = Some(FailureStreak::extended(health.failing, start));
         Err(error)
     }
 }
@@ -263,13 +269,13 @@ mod tests {
     use super::*;
 
     /// Returns whether a server that fails at these minutes counts as down at the last one.
-    fn is_given_up(minutes: &[u64]) -> bool {
+    fn is_down_after_failures_at(minutes: &[u64]) -> bool {
         let begun = Instant::now();
         let at = |minute: &u64| begun + Duration::from_secs(minute * 60);
         let failures = minutes.iter().map(at);
-        let failing = failures.fold(None, |before, at| Some(FailureStreak::after(before, at)));
+        let failing = failures.fold(None, |before, at| Some(FailureStreak::extended(before, at)));
         let last = minutes.last().map(at);
-        failing.zip(last).is_some_and(|(f, now)| f.is_lasting(now))
+        failing.zip(last).is_some_and(|(f, now)| f.is_down(now))
     }
 
     /// One old failure plus one new timeout must not mark a server as down, or mail would bounce.
@@ -280,12 +286,12 @@ mod tests {
             (&[0, 300], false),
             (&[0, 0, 0, 0, 20], false),
             (&[0, 1, 3, 7], false),
-            // The retry schedule of deferred mail.
+            // Failures at the minutes at which deferred mail is retried mark the server as down.
             (&[0, 1, 3, 7, 15], true),
             (&[0, 1, 3, 7, 15, 31], true),
             (&[0, 1, 3, 7, 15, 140], false),
         ] {
-            assert_eq!(is_given_up(minutes), given_up, "{minutes:?}");
+            assert_eq!(is_down_after_failures_at(minutes), given_up, "{minutes:?}");
         }
     }
 }

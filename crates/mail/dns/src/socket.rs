@@ -73,7 +73,7 @@ pub(crate) struct QuerySocket {
 
 impl QuerySocket {
     /// Copies `packet` to `buffer`, repaired if necessary, and returns its length.
-    fn deliver(&self, packet: &[u8], buffer: &mut [u8]) -> usize {
+    fn copy_repaired(&self, packet: &[u8], buffer: &mut [u8]) -> usize {
         let repaired = repair(packet, &self.query, buffer.len());
         let packet = repaired.as_deref().unwrap_or(packet);
         let length = packet.len().min(buffer.len());
@@ -94,14 +94,15 @@ impl DnsUdpSocket for QuerySocket {
         let mut packet = [0; MAX_RECEIVE_BUFFER_SIZE];
         let mut packet = ReadBuf::new(&mut packet);
         let source = ready!(self.socket.poll_recv_from(cx, &mut packet))?;
-        Poll::Ready(Ok((self.deliver(packet.filled(), buffer), source)))
+        Poll::Ready(Ok((self.copy_repaired(packet.filled(), buffer), source)))
     }
 
-    // Overridden because Tokio's `poll_recv_from` is not woken by ICMP errors.
+    // Override the default `recv_from`, because Tokio's `poll_recv_from` is not woken by ICMP
+    // errors.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let mut packet = vec![0; MAX_RECEIVE_BUFFER_SIZE];
         let (length, source) = self.socket.recv_from(&mut packet).await?;
-        Ok((self.deliver(&packet[..length], buffer), source))
+        Ok((self.copy_repaired(&packet[..length], buffer), source))
     }
 
     fn poll_send_to(

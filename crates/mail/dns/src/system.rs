@@ -51,7 +51,7 @@ impl SystemSettings {
         let state = WatchState {
             last_check: Instant::now(),
             stamps: [resolv_conf, hosts].map(stamp),
-            settings: Arc::new(read(resolv_conf, hosts, &default_servers())),
+            settings: Arc::new(read_settings(resolv_conf, hosts, &default_servers())),
         };
         SystemSettings {
             resolv_conf: resolv_conf.to_owned(),
@@ -70,7 +70,7 @@ impl SystemSettings {
                 state.stamps = stamps;
                 // The file may be half-written, so keep the previous servers if it lists none.
                 let former = &state.settings.conf.servers;
-                state.settings = Arc::new(read(&self.resolv_conf, &self.hosts, former));
+                state.settings = Arc::new(read_settings(&self.resolv_conf, &self.hosts, former));
             }
         }
         state.settings.clone()
@@ -94,21 +94,21 @@ fn default_servers() -> [SocketAddr; 1] {
 }
 
 /// Reads both files. `fallback_servers` is used if `resolv.conf` lists no server.
-fn read(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
-    let hostname = text(Path::new(HOSTNAME));
-    let (mut conf, errors) = ResolvConf::parse(&text(resolv_conf), hostname.trim());
+fn read_settings(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
+    let hostname = read_lossy(Path::new(HOSTNAME));
+    let (mut conf, errors) = ResolvConf::parse(&read_lossy(resolv_conf), hostname.trim());
     for error in errors {
         tracing::warn!(file = %resolv_conf.display(), "a line is passed over: {error}");
     }
     if conf.servers.is_empty() {
         conf.servers = fallback_servers.to_vec();
     }
-    let hosts = Hosts::parse(&text(hosts));
+    let hosts = Hosts::parse(&read_lossy(hosts));
     Settings { conf, hosts }
 }
 
 /// Reads a file as lossy UTF-8, because comments may use any encoding.
-fn text(path: &Path) -> String {
+fn read_lossy(path: &Path) -> String {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => {
@@ -130,18 +130,18 @@ mod tests {
         let (resolv_conf, hosts) = (dir.path().join("resolv.conf"), dir.path().join("hosts"));
         fs::write(&resolv_conf, "nameserver 192.0.2.1\n").expect("written");
         let system = SystemSettings::new(&resolv_conf, &hosts);
-        let look = || {
+        let reload = || {
             let long_ago = Instant::now()
                 .checked_sub(RELOAD_CHECK_INTERVAL)
                 .expect("the machine runs for longer");
             system.state.lock().last_check = long_ago;
             system.settings()
         };
-        let first = look();
-        assert!(Arc::ptr_eq(&first, &look()));
+        let first = reload();
+        assert!(Arc::ptr_eq(&first, &reload()));
         fs::write(&resolv_conf, "nameserver 192.0.2.22\n").expect("written");
         fs::write(&hosts, "192.0.2.3 mx\n").expect("written");
-        let second = look();
+        let second = reload();
         assert_eq!(
             second.conf.servers,
             ["192.0.2.22:53".parse().expect("an address")]
@@ -149,7 +149,7 @@ mod tests {
         assert!(second.hosts.addresses("mx").is_some() && first.hosts.addresses("mx").is_none());
         fs::write(&resolv_conf, "").expect("written");
         assert_eq!(
-            look().conf.servers,
+            reload().conf.servers,
             second.conf.servers,
             "somebody is writing it"
         );

@@ -13,7 +13,7 @@ const SERVERS: [IpAddr; 2] = [
 ];
 
 /// Formats each server's name and answer.
-fn shown(answers: &[(String, TxtAnswer)]) -> Vec<String> {
+fn format_answers(answers: &[(String, TxtAnswer)]) -> Vec<String> {
     answers
         .iter()
         .map(|(server, answer)| match answer {
@@ -44,8 +44,8 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
     );
     let other = "@ NS ns.other.test.\nns A 127.0.0.2\nthere 120 TXT \"two\"\n";
     let sub = "@ NS ns1.example.test.\nbelow 30 TXT \"three\"\n";
-    // The first server has all zones and acts as the resolver. One record has not reached the
-    // second.
+    // The first server has all zones and also acts as the resolver. The second server lacks one TXT
+    // record, as if it had not propagated yet.
     let first = [
         ("example.test", own.as_str()),
         ("other.test", other),
@@ -76,7 +76,7 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
             &["ns1.example.test silent", "ns2.example.test silent"],
         ),
     ] {
-        let answers = shown(&authorities.txt(name).await);
+        let answers = format_answers(&authorities.txt(name).await);
         assert_eq!(&answers[..expected.len()], expected, "{name}: {answers:?}");
     }
     // A 5,000-byte record needs TCP.

@@ -39,7 +39,7 @@ impl Deref for TestResolver {
 }
 
 /// Creates a resolver that queries `servers` in order, with a one-second timeout.
-fn in_order(servers: &[SocketAddr]) -> TestResolver {
+fn resolver_with_servers(servers: &[SocketAddr]) -> TestResolver {
     let servers: String = servers
         .iter()
         .map(|server| format!("nameserver {server}\n"))
@@ -59,7 +59,7 @@ fn ips(texts: &[&str]) -> Vec<std::net::IpAddr> {
 }
 
 /// Simulates the DNS of a cluster with one Service.
-fn cluster(question: &str, _: bool) -> Response {
+fn cluster_dns(question: &str, _: bool) -> Response {
     match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 192.0.2.25"]),
         "mx.mail.svc.cluster.local AAAA" => records(&[]),
@@ -69,7 +69,7 @@ fn cluster(question: &str, _: bool) -> Response {
 
 #[tokio::test]
 async fn search_list_applies_only_to_configured_hosts() {
-    let names = FakeNameServer::start(cluster).await;
+    let names = FakeNameServer::start(cluster_dns).await;
     let resolv_conf = format!(
         "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver {}\noptions ndots:5\n",
         names.address
@@ -114,7 +114,7 @@ async fn search_list_applies_only_to_configured_hosts() {
 
 #[tokio::test]
 async fn custom_name_servers_keep_cluster_services_resolvable() {
-    let names = FakeNameServer::start(cluster).await;
+    let names = FakeNameServer::start(cluster_dns).await;
     let world = FakeNameServer::start(|question, _| match question {
         "mx.example A" => records(&["mx.example A 192.0.2.1"]),
         _ => code(ResponseCode::NXDomain),
@@ -167,7 +167,7 @@ async fn failures_fail_over_and_never_become_nxdomain() {
     for (number, fault) in faults.into_iter().enumerate() {
         let first = FakeNameServer::start(move |_, _| fault()).await;
         let (good, gone) = (good().await, gone().await);
-        let answer = in_order(&[first.address, good.address])
+        let answer = resolver_with_servers(&[first.address, good.address])
             .mx("shop.example")
             .await;
         assert_eq!(
@@ -177,7 +177,7 @@ async fn failures_fail_over_and_never_become_nxdomain() {
         );
         assert_eq!(first.queries().len(), 1, "{number}: it was asked first");
         for servers in [&[first.address][..], &[first.address, gone.address]] {
-            let answer = in_order(servers).mx("shop.example").await;
+            let answer = resolver_with_servers(servers).mx("shop.example").await;
             let MxAnswer::TempFail(text) = answer else {
                 panic!("{number}: {answer:?}");
             };
@@ -186,9 +186,9 @@ async fn failures_fail_over_and_never_become_nxdomain() {
                 "{text}"
             );
         }
-        // The first response is final, regardless of later servers.
+        // NXDOMAIN from the first server is final, so the second server is not queried.
         assert_eq!(
-            in_order(&[gone.address, good.address])
+            resolver_with_servers(&[gone.address, good.address])
                 .mx("shop.example")
                 .await,
             MxAnswer::NoDomain
@@ -201,12 +201,12 @@ async fn failures_fail_over_and_never_become_nxdomain() {
 async fn servers_are_queried_sequentially() {
     let slow = FakeNameServer::start(|_, _| {
         let mut response = records(&["shop.example MX mx.shop.example"]).unwrap();
-        response.after = Duration::from_millis(500);
+        response.delay = Duration::from_millis(500);
         Some(response)
     })
     .await;
     let quick = FakeNameServer::start(|_, _| code(ResponseCode::NXDomain)).await;
-    let answer = in_order(&[slow.address, quick.address])
+    let answer = resolver_with_servers(&[slow.address, quick.address])
         .mx("shop.example")
         .await;
     assert_eq!(mx_hosts(&answer), ["mx.shop.example"]);
@@ -214,14 +214,14 @@ async fn servers_are_queried_sequentially() {
 }
 
 #[tokio::test]
-async fn a_silent_server_is_waited_for_once_and_then_asked_last() {
+async fn unresponsive_server_is_queried_last_after_timeout() {
     let silent = FakeNameServer::start(|_, _| None).await;
     let good = FakeNameServer::start(|question, _| {
         let domain = question.split(' ').next().unwrap();
         records(&[&format!("{domain} MX mx.example")])
     })
     .await;
-    let resolver = in_order(&[silent.address, good.address]);
+    let resolver = resolver_with_servers(&[silent.address, good.address]);
     for number in 0..10 {
         let answer = resolver.mx(&format!("d{number}.example")).await;
         assert_eq!(mx_hosts(&answer), ["mx.example"]);
@@ -254,7 +254,7 @@ async fn nonstandard_records_are_followed() {
         _ => records(&[]),
     })
     .await;
-    let resolver = in_order(&[names.address]);
+    let resolver = resolver_with_servers(&[names.address]);
     let answer = resolver.mx("odd.example").await;
     assert_eq!(
         mx_hosts(&answer).len(),
@@ -292,7 +292,12 @@ async fn truncation_falls_back_to_tcp_then_edns() {
     };
     let open = FakeNameServer::start(many).await;
     assert_eq!(
-        mx_hosts(&in_order(&[open.address]).mx("many.example").await).len(),
+        mx_hosts(
+            &resolver_with_servers(&[open.address])
+                .mx("many.example")
+                .await
+        )
+        .len(),
         30
     );
     assert_eq!(
@@ -301,7 +306,12 @@ async fn truncation_falls_back_to_tcp_then_edns() {
     );
     let barred = FakeNameServer::without_tcp(many).await;
     assert_eq!(
-        mx_hosts(&in_order(&[barred.address]).mx("many.example").await).len(),
+        mx_hosts(
+            &resolver_with_servers(&[barred.address])
+                .mx("many.example")
+                .await
+        )
+        .len(),
         30
     );
     assert_eq!(
@@ -341,13 +351,13 @@ async fn authoritative_query_falls_back_without_edns() {
 }
 
 #[tokio::test]
-async fn a_zone_that_never_answers_for_ipv6_is_asked_once() {
+async fn unanswered_aaaa_query_is_not_repeated() {
     let names = FakeNameServer::start(|question, _| match question {
         "mx.example A" => records(&["mx.example A 192.0.2.1"]),
         _ => None,
     })
     .await;
-    let resolver = in_order(&[names.address]);
+    let resolver = resolver_with_servers(&[names.address]);
     for _ in 0..3 {
         assert_eq!(
             resolver.addresses("mx.example").await,
@@ -360,10 +370,10 @@ async fn a_zone_that_never_answers_for_ipv6_is_asked_once() {
 }
 
 /// Prints the lookup latency with faulty servers: `cargo test -p dns --test names -- --ignored
-/// --nocapture figures`.
+/// --nocapture lookup_latency`.
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn figures() {
+async fn lookup_latency() {
     const DOMAINS: u32 = 100;
     fn plain(question: &str) -> Response {
         match question.split_once(' ').unwrap() {

@@ -66,14 +66,15 @@ async fn answers_are_distinguished_and_cached_except_failures() {
 #[test]
 fn addresses_are_reversed() {
     assert_eq!(dns::reversed(ip("192.0.2.99")), "99.2.0.192");
-    // RFC 5782 section 2.4.
+    // The IPv6 example from RFC 5782 section 2.4.
     assert_eq!(
         dns::reversed(ip("2001:db8:1:2:3:4:567:89ab")),
         "b.a.9.8.7.6.5.0.4.0.0.0.3.0.0.0.2.0.0.0.1.0.0.0.8.b.d.0.1.0.0.2"
     );
 }
 
-/// Names under `signed` are secure, those under `plain` are not.
+/// CNAME records of the test zones, as (name, target). Names under `signed` are DNSSEC-signed, and
+/// names under `plain` are not.
 const ALIASES: [(&str, &str); 5] = [
     ("to-dane.signed", "dane.signed"),
     ("to-bare.signed", "bare.signed"),
@@ -106,7 +107,7 @@ fn tlsa(base: &str) -> Tlsa {
     }
 }
 
-fn zones(question: &str, _: bool) -> Response {
+fn respond_from_test_zones(question: &str, _: bool) -> Response {
     let (name, kind) = question.split_once(' ').unwrap();
     let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
     let base = name.strip_prefix("_25._tcp.").unwrap_or_default();
@@ -124,7 +125,7 @@ fn zones(question: &str, _: bool) -> Response {
     }
 }
 
-fn script() -> Scripted {
+fn scripted_test_zones() -> Scripted {
     let mut script = Scripted::new().with_secure("signed");
     for (name, target) in ALIASES {
         script = script.with_alias(name, target);
@@ -141,14 +142,19 @@ fn script() -> Scripted {
 
 #[tokio::test]
 async fn tlsa_records_require_a_secure_chain() {
-    let server = FakeNameServer::start(zones).await;
+    let server = FakeNameServer::start(respond_from_test_zones).await;
     let network = Resolver::with_name_servers(&[server.address]).unwrap();
     let at = |base: &str| HostTlsa::Secure {
         base: base.into(),
         records: vec![tlsa(base)],
     };
-    // The second round is answered by the cache.
-    for resolver in [network.clone(), network, Resolver::scripted(script())] {
+    // Run against the network resolver twice, the second time from its cache, and then against the
+    // scripted resolver.
+    for resolver in [
+        network.clone(),
+        network,
+        Resolver::scripted(scripted_test_zones()),
+    ] {
         for (host, expected) in [
             ("dane.signed", at("dane.signed")),
             ("bare.signed", HostTlsa::Absent),
@@ -177,12 +183,13 @@ async fn tlsa_records_require_a_secure_chain() {
     }
 }
 
-/// Otherwise an attacker could switch DANE off by dropping one packet.
+/// A host stays DANE-secure when its AAAA query times out. Otherwise an attacker could switch DANE
+/// off by dropping one packet.
 #[tokio::test]
 async fn aaaa_timeout_keeps_host_secure() {
     let server = FakeNameServer::start(|question, edns| match question.ends_with("AAAA") {
         true => None,
-        false => zones(question, edns),
+        false => respond_from_test_zones(question, edns),
     })
     .await;
     let resolver = Resolver::with_name_servers(&[server.address]).unwrap();

@@ -1,4 +1,5 @@
-//! Tests responses that hickory does not handle by itself, and that it still does not.
+//! Tests the handling of DNS responses that hickory mishandles, and checks that hickory still needs
+//! these workarounds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ fn header_only(query: &[u8], code: ResponseCode) -> Vec<u8> {
 }
 
 /// Returns the reason why an MX lookup at `server` fails.
-async fn failure(server: SocketAddr) -> String {
+async fn mx_failure_reason(server: SocketAddr) -> String {
     let resolver = Resolver::with_name_servers(&[server]).unwrap();
     match resolver.mx("shop.example").await {
         MxAnswer::TempFail(reason) => reason,
@@ -56,7 +57,7 @@ async fn failure(server: SocketAddr) -> String {
 }
 
 /// Sends an MX query through hickory's own server pool.
-async fn ask_hickory(servers: &[SocketAddr]) -> Result<DnsResponse, NetError> {
+async fn query_with_hickory(servers: &[SocketAddr]) -> Result<DnsResponse, NetError> {
     let configs = servers.iter().map(|server| {
         let mut config = NameServerConfig::udp(server.ip());
         config.connections[0].port = server.port();
@@ -81,7 +82,7 @@ async fn header_only_response_counts_as_its_error() {
         (ResponseCode::FormErr, "answers \"Form Error\""),
     ] {
         let server = raw_server(move |query| vec![header_only(query, code)]).await;
-        let reason = failure(server).await;
+        let reason = mx_failure_reason(server).await;
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -94,7 +95,7 @@ async fn header_only_response_with_another_id_is_ignored() {
         vec![unrelated, header_only(query, ResponseCode::Refused)]
     })
     .await;
-    let reason = failure(server).await;
+    let reason = mx_failure_reason(server).await;
     assert!(reason.contains("answers REFUSED"), "{reason}");
 }
 
@@ -109,7 +110,7 @@ async fn only_truncated_responses_may_end_inside_a_record() {
             vec![response]
         })
         .await;
-        let reason = failure(server).await;
+        let reason = mx_failure_reason(server).await;
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -126,7 +127,8 @@ async fn lost_query_is_retransmitted_before_the_timeout() {
     let start = Instant::now();
     let answer = resolver.mx("shop.example").await;
     assert!(matches!(answer, MxAnswer::Hosts(_)), "{answer:?}");
-    // The second attempt would only start after the server's timeout of 4 s.
+    // Check that a retransmission got the answer. A second attempt would start only after the
+    // server's timeout of 4 s.
     assert!(start.elapsed() < Duration::from_secs(4));
 }
 
@@ -136,7 +138,7 @@ async fn closed_port_is_reported_instead_of_a_timeout() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     socket.connect(address).await.unwrap();
-    let reason = failure(address).await;
+    let reason = mx_failure_reason(address).await;
     assert!(reason.contains("refuses the connection"), "{reason}");
 }
 
@@ -144,7 +146,7 @@ async fn closed_port_is_reported_instead_of_a_timeout() {
 #[tokio::test]
 async fn hickory_ignores_header_only_responses() {
     let server = raw_server(|query| vec![header_only(query, ResponseCode::Refused)]).await;
-    let result = ask_hickory(&[server]).await;
+    let result = query_with_hickory(&[server]).await;
     assert!(matches!(result, Err(NetError::Timeout)), "{result:?}");
 }
 
@@ -153,7 +155,7 @@ async fn hickory_ignores_header_only_responses() {
 async fn hickory_does_not_fail_over_after_servfail() {
     let failing = FakeNameServer::start(|_, _| code(ResponseCode::ServFail)).await;
     let good = FakeNameServer::start(|_, _| records(&["shop.example MX mx.example"])).await;
-    let result = ask_hickory(&[failing.address, good.address]).await;
+    let result = query_with_hickory(&[failing.address, good.address]).await;
     assert!(
         matches!(
             result,

@@ -1,4 +1,5 @@
-//! Benchmarks MIME conversion in MB/s on one core: `cargo run --release -p message --example mime_speed`.
+//! Benchmarks MIME conversion in MB/s on one core: `cargo run --release -p message --example
+//! mime_speed`.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::hint::black_box;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use message::mime::{Analyzer, ContentScan, NextHopSupport, Rewriter};
 
 /// Duration of each measurement.
-const TIME: Duration = Duration::from_secs(1);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 fn main() {
     let head = "Received: by x\r\nFrom: a@b.example\r\nSubject: x\r\n\r\n";
@@ -23,7 +24,7 @@ fn main() {
     ] {
         let message = head.to_owned() + &line.repeat(bytes / line.len());
         let message = message.as_bytes();
-        let look = speed(message, || {
+        let look = megabytes_per_second(message, || {
             let mut look = ContentScan::default();
             look.push(black_box(message));
             black_box(look.is_acceptable(false));
@@ -34,10 +35,10 @@ fn main() {
             survey.finish()
         };
         let plan = Arc::new(survey());
-        let surveyed = speed(message, || drop(black_box(survey())));
+        let surveyed = megabytes_per_second(message, || drop(black_box(survey())));
         print!("{name}: look {look:.0}, survey {surveyed:.0}");
         if plan.is_needed() {
-            let written = speed(message, || {
+            let written = megabytes_per_second(message, || {
                 let mut rewriter = Rewriter::new(plan.clone());
                 black_box(rewriter.push(black_box(message)));
                 black_box(rewriter.finish());
@@ -48,10 +49,10 @@ fn main() {
     }
 }
 
-fn speed(message: &[u8], mut once: impl FnMut()) -> f64 {
+fn megabytes_per_second(message: &[u8], mut once: impl FnMut()) -> f64 {
     let start = Instant::now();
     let mut bytes = 0;
-    while start.elapsed() < TIME {
+    while start.elapsed() < MEASUREMENT_TIME {
         once();
         bytes += message.len();
     }

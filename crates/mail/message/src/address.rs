@@ -66,7 +66,7 @@ impl Mailbox {
             local: canonical_local(local)?,
             host: Host::parse(host)?,
         };
-        // U-labels grow when they become A-labels.
+        // Check the length again, because U-labels grow when they are converted to A-labels.
         match mailbox.byte_len() > MAILBOX_BYTES_MAX {
             true => Err(AddressError::TooLong),
             false => Ok(mailbox),
@@ -173,7 +173,7 @@ impl ReversePath {
     }
 }
 
-/// Without angle brackets; the null path is empty.
+/// Formats the address without angle brackets. The null path formats as an empty string.
 impl fmt::Display for ReversePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -216,13 +216,15 @@ fn canonical_local(text: &str) -> Result<Arc<str>, AddressError> {
     }
 }
 
-/// RFC 5321 4.1.2 `QcontentSMTP`: any printable character, `\` before any of them.
+/// Removes the backslash escapes from the content of a quoted local part. Any printable character
+/// is allowed (`QcontentSMTP`, RFC 5321 4.1.2).
 fn unquote(text: &str) -> Result<String, AddressError> {
     let mut plain = String::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(mut char) = chars.next() {
         if char == '\\' {
-            // RFC 6531 3.3 extends qtext but not the pair: `\` goes only before ASCII.
+            // A backslash may only escape an ASCII character: RFC 6531 3.3 extends `qtextSMTP` to
+            // UTF-8, but not quoted pairs.
             char = chars
                 .next()
                 .filter(char::is_ascii)
@@ -249,13 +251,14 @@ fn quote(plain: &str) -> String {
     text
 }
 
-/// RFC 5321 4.1.2 `Dot-string`.
+/// Returns whether `text` is a `Dot-string` (RFC 5321 4.1.2): non-empty atoms separated by dots.
 fn is_dot_string(text: &str) -> bool {
     text.split('.')
         .all(|atom| !atom.is_empty() && atom.chars().all(is_atext))
 }
 
-/// RFC 5322 3.2.3 `atext`, extended by RFC 6531 3.3. C1 control characters are excluded.
+/// Returns whether a character is `atext` (RFC 5322 3.2.3, extended by RFC 6531 3.3). C1 control
+/// characters are excluded.
 fn is_atext(char: char) -> bool {
     char.is_ascii_alphanumeric()
         || "!#$%&'*+-/=?^_`{|}~".contains(char)
@@ -275,7 +278,7 @@ mod tests {
         }
     }
 
-    fn printed(text: &str) -> String {
+    fn parse_and_format(text: &str) -> String {
         match Mailbox::parse(text, true) {
             Ok(mailbox) => mailbox.to_string(),
             Err(error) => error.to_string(),
@@ -284,21 +287,30 @@ mod tests {
 
     #[test]
     fn unnecessary_quotes_are_removed() {
-        assert_eq!(printed("\"a.b\"@Example.ORG"), "a.b@example.org");
-        assert_eq!(printed("\"a b\"@example.org"), "\"a b\"@example.org");
-        assert_eq!(printed("\"\\a\\\"\"@example.org"), "\"a\\\"\"@example.org");
-        assert_eq!(printed("\"@\"@example.org"), "\"@\"@example.org");
-        assert_eq!(printed("\"\"@example.org"), "\"\"@example.org");
+        assert_eq!(parse_and_format("\"a.b\"@Example.ORG"), "a.b@example.org");
         assert_eq!(
-            printed("\"a\\\"@example.org"),
+            parse_and_format("\"a b\"@example.org"),
+            "\"a b\"@example.org"
+        );
+        assert_eq!(
+            parse_and_format("\"\\a\\\"\"@example.org"),
+            "\"a\\\"\"@example.org"
+        );
+        assert_eq!(parse_and_format("\"@\"@example.org"), "\"@\"@example.org");
+        assert_eq!(parse_and_format("\"\"@example.org"), "\"\"@example.org");
+        assert_eq!(
+            parse_and_format("\"a\\\"@example.org"),
             "the local part is malformed"
         );
     }
 
     #[test]
     fn domains_become_lower_case_a_labels() {
-        assert_eq!(printed("a@Bücher.example"), "a@xn--bcher-kva.example");
-        assert_eq!(printed("ü@example.org"), "ü@example.org");
+        assert_eq!(
+            parse_and_format("a@Bücher.example"),
+            "a@xn--bcher-kva.example"
+        );
+        assert_eq!(parse_and_format("ü@example.org"), "ü@example.org");
         for bad in [
             "-x.org",
             "x..org",
@@ -310,19 +322,19 @@ mod tests {
             "bücher..org",
         ] {
             assert_eq!(
-                printed(&format!("a@{bad}")),
+                parse_and_format(&format!("a@{bad}")),
                 "the domain is malformed",
                 "{bad}"
             );
         }
-        assert_eq!(printed("a@."), "the address has no domain");
+        assert_eq!(parse_and_format("a@."), "the address has no domain");
         assert_eq!(
             Mailbox::parse("ü@example.org", false),
             Err(AddressError::NotAscii)
         );
     }
 
-    /// Other servers accept these addresses too.
+    /// Addresses that violate RFC 5321 but that other mail servers accept are accepted too.
     #[test]
     fn accepts_common_nonstandard_addresses() {
         for (text, expected) in [
@@ -339,8 +351,8 @@ mod tests {
                 "user@my_host.xn--bcher-kva.example",
             ),
         ] {
-            assert_eq!(printed(text), expected, "{text}");
-            assert_eq!(printed(expected), expected, "it is read again");
+            assert_eq!(parse_and_format(text), expected, "{text}");
+            assert_eq!(parse_and_format(expected), expected, "it is read again");
         }
         for bad in [
             "a b@example.com",
@@ -349,16 +361,23 @@ mod tests {
             "a..\u{85}b@example.com",
             "a,b@example.com",
         ] {
-            assert_eq!(printed(bad), "the local part is malformed", "{bad:?}");
+            assert_eq!(
+                parse_and_format(bad),
+                "the local part is malformed",
+                "{bad:?}"
+            );
         }
     }
 
     #[test]
     fn literal_destinations_keep_brackets() {
-        assert_eq!(printed("a@[192.0.2.1]"), "a@[192.0.2.1]");
-        assert_eq!(printed("a@[ipv6:2001:DB8:0::1]"), "a@[IPv6:2001:db8::1]");
+        assert_eq!(parse_and_format("a@[192.0.2.1]"), "a@[192.0.2.1]");
         assert_eq!(
-            printed("a@[2001:db8::1]"),
+            parse_and_format("a@[ipv6:2001:DB8:0::1]"),
+            "a@[IPv6:2001:db8::1]"
+        );
+        assert_eq!(
+            parse_and_format("a@[2001:db8::1]"),
             "the address literal is malformed"
         );
         let destination = Mailbox::parse("a@[IPv6:::1]", false).unwrap().destination();

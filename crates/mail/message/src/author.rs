@@ -21,7 +21,7 @@ pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
     let is_from = |field: &Field| {
         field.is(b"from") && !field.whole[..field.whole.len() - field.value.len()].contains(&b'\n')
     };
-    let of_field = |field: Field| match addresses(field.value) {
+    let of_field = |field: Field| match parse_address_list(field.value) {
         none if none.is_empty() => vec![None],
         found => found,
     };
@@ -29,16 +29,16 @@ pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
 }
 
 /// Parses an address list. `None` represents an invalid address.
-fn addresses(value: &[u8]) -> Vec<Option<Mailbox>> {
+fn parse_address_list(value: &[u8]) -> Vec<Option<Mailbox>> {
     let text = normalize(value);
     let mut found = Vec::new();
-    for mailbox in mailboxes(&text) {
-        let mut all = bracketed(mailbox).peekable();
+    for mailbox in split_address_list(&text) {
+        let mut all = bracketed_addresses(mailbox).peekable();
         if all.peek().is_none() {
             collect_addresses(mailbox, &mut found);
         }
-        // A route or a scheme before the address: `<@relay.example:a@shop.example>`,
-        // `<mailto:a@shop.example>`.
+        // Skip a source route or URI scheme before the address, as in
+        // `<@relay.example:a@shop.example>` or `<mailto:a@shop.example>`.
         all.for_each(|text| match text.rsplit_once(':') {
             Some((_, address)) if address.contains('@') => collect_addresses(address, &mut found),
             _ => collect_addresses(text, &mut found),
@@ -92,7 +92,10 @@ fn unmask_local_part(local: &str) -> String {
 /// comma should be quoted.
 pub fn domains(value: &[u8]) -> Vec<Option<String>> {
     let text = normalize(value);
-    mailboxes(&text).into_iter().filter_map(domain).collect()
+    split_address_list(&text)
+        .into_iter()
+        .filter_map(domain)
+        .collect()
 }
 
 /// Unfolds a field value, removes comments and masks quoted special characters.
@@ -167,13 +170,13 @@ fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize
 }
 
 /// Splits an address list at commas and group delimiters outside angle brackets.
-fn mailboxes(text: &str) -> Vec<&str> {
+fn split_address_list(text: &str) -> Vec<&str> {
     let (mut found, mut start, mut at) = (Vec::new(), 0, 0);
     while let Some(next) = text[at..].find([',', ';', ':', '<']).map(|next| at + next) {
         at = next + 1;
         if text[next..].starts_with('<') {
             let end = text[at..].find(['<', '>']).map(|end| at + end);
-            // An unclosed bracket does not protect commas.
+            // After an unclosed `<`, commas still separate addresses.
             at = end
                 .filter(|end| text[*end..].starts_with('>'))
                 .unwrap_or(at);
@@ -189,7 +192,7 @@ fn mailboxes(text: &str) -> Vec<&str> {
 /// Returns the domain of the bracketed address, or else of the last address. The outer `None` means
 /// there is no address.
 fn domain(mailbox: &str) -> Option<Option<String>> {
-    let address = bracketed(mailbox).last();
+    let address = bracketed_addresses(mailbox).last();
     let (_, behind) = address.unwrap_or(mailbox).rsplit_once('@')?;
     let word = behind.split_whitespace().next().unwrap_or_default();
     let domain = Domain::parse(word.trim_matches(['<', '>', '"', '\'']));
@@ -197,7 +200,7 @@ fn domain(mailbox: &str) -> Option<Option<String>> {
 }
 
 /// Returns each text in angle brackets that contains an `@`.
-fn bracketed(mailbox: &str) -> impl Iterator<Item = &str> {
+fn bracketed_addresses(mailbox: &str) -> impl Iterator<Item = &str> {
     let texts = mailbox.split('<').skip(1);
     let texts = texts.map(|text| text.split('>').next().unwrap_or(text));
     texts.filter(|text| text.contains('@'))
@@ -255,7 +258,7 @@ mod tests {
         }
         let umlaut = found("a@b\u{fc}cher.example");
         assert_eq!(umlaut, [Some("xn--bcher-kva.example".into())]);
-        // A display name in a legacy character set.
+        // A display name in a legacy character set must not hide the domain.
         let latin = domains(b"M\xfcller <a@shop.example>");
         assert_eq!(latin, [Some("shop.example".into())]);
     }
@@ -345,7 +348,8 @@ mod tests {
         fn parsers_agree_and_never_panic(value in "[a@<>()\"\\\\,:;. \u{fc}]{0,60}") {
             found(&value);
             from_addresses(format!("From: {value}").as_bytes());
-            // What the strict reader accepts, the signer attributes to the same domains.
+            // If the strict parser accepts the field, its authors must include every domain that
+            // the lenient parser (used for DKIM signing) finds.
             if let Ok(authors) = Authors::from_header(format!("From: {value}").as_bytes()) {
                 for domain in found(&value).into_iter().flatten() {
                     prop_assert!(authors.all().any(|one| one.destination().as_str() == domain));

@@ -11,55 +11,56 @@ macro_rules! table {
             })*
         }
 
-        /// Every reply with its cause and remedy. The remedy is empty for positive replies.
+        /// Every reply that the server sends, as (constructor, cause, remedy). The remedy is empty
+        /// for positive replies.
         pub const REPLIES: &[(fn() -> Reply, &str, &str)] = &[$((Reply::$name, $cause, $remedy)),*];
     };
 }
 
 table! {
-    /// QUIT (RFC 5321 4.1.1.10).
+    /// The reply to QUIT (RFC 5321 4.1.1.10).
     bye = 221 (2, 0, 0) "closing connection",
         "QUIT",
         "";
-    /// NOOP, RSET (RFC 5321 4.1.1.5, 4.1.1.9).
+    /// The reply to NOOP and RSET (RFC 5321 4.1.1.5, 4.1.1.9).
     ok = 250 (2, 0, 0) "ok",
         "NOOP, RSET",
         "";
-    /// MAIL (RFC 5321 4.1.1.2; X.1.0 as RFC 3463 3.2).
+    /// The sender in MAIL is accepted (RFC 5321 4.1.1.2; X.1.0 in RFC 3463 3.2).
     sender_ok = 250 (2, 1, 0) "sender ok",
         "MAIL",
         "";
-    /// RCPT (RFC 5321 4.1.1.3; X.1.5 as RFC 3463 3.2).
+    /// The recipient in RCPT is accepted (RFC 5321 4.1.1.3; X.1.5 in RFC 3463 3.2).
     recipient_ok = 250 (2, 1, 5) "recipient ok",
         "RCPT",
         "";
-    /// BDAT without LAST (RFC 3030 section 2).
+    /// The reply to a BDAT chunk without LAST (RFC 3030 section 2).
     chunk_ok = 250 (2, 0, 0) "chunk received",
         "BDAT without LAST: the message is not queued yet",
         "";
-    /// VRFY (RFC 5321 3.5.3, 7.3).
+    /// The reply to VRFY, which does not reveal whether the address exists (RFC 5321 3.5.3, 7.3).
     cannot_verify = 252 (2, 5, 0) "cannot verify, but will take mail and try to deliver it",
         "VRFY: Postroad does not tell which addresses exist",
         "";
-    /// HELP (RFC 5321 4.1.1.8).
+    /// The reply to HELP (RFC 5321 4.1.1.8).
     help = 214 (2, 0, 0) "HELO EHLO MAIL RCPT DATA BDAT RSET NOOP VRFY HELP QUIT STARTTLS AUTH: see RFC 5321",
         "HELP",
         "";
-    /// DATA (RFC 5321 4.1.1.4); 354 has no enhanced code (RFC 2034 section 4), see
-    /// [`Reply::start_mail_input`].
+    /// The message is committed to the queue (RFC 5321 4.1.1.4). For the 354 reply that precedes
+    /// the content and has no enhanced code (RFC 2034 section 4), see [`Reply::start_mail_input`].
     committed = 250 (2, 0, 0) "queued",
         "End of the message, as `queued as ID`: it is on the disks of a majority of queue replicas",
         "";
-    /// DATA, when MT-PRIORITY requested more than the client is allowed (RFC 6710 4.1). The text of
-    /// X.3.6 begins with the new priority.
+    /// The message is queued, but with a lower priority than MT-PRIORITY requested (RFC 6710 4.1).
+    /// The text of an X.3.6 reply must begin with the new priority.
     priority_lowered = 250 (2, 3, 6) "0 is the priority of this message, queued",
         "End of the message, as `queued as ID`: it is taken, but not with the [priority](../submission.md#priority) that MAIL asked for",
         "";
-    /// No configuration yet, or draining (RFC 5321 3.8, 4.2.2).
+    /// The node is shutting down and not accepting mail (RFC 5321 3.8, 4.2.2).
     shutting_down = 421 (4, 3, 2) "not taking mail now, try again",
         "The node is being stopped.",
         "Nothing: clients come again, to another node.";
-    /// Too many sessions, in all or from one source.
+    /// The limit on concurrent sessions is reached, either in total or for this client address.
     too_many_sessions = 421 (4, 7, 0) "too many sessions, try again later",
         "The node has as many sessions as it may, in all or from this client address.",
         "Raise `limits.connections` or `limits.connectionsPerSource` of the EdgePool, or add edge nodes. The metric `postroad_refused_sessions_total` says which limit it was.";
@@ -75,7 +76,7 @@ table! {
     too_many_errors = 421 (4, 7, 0) "too many errors",
         "The client had more than 20 commands refused in one session, or sent more than 100 that carry no mail.",
         "Look at the refusals in the edge's log, and correct the client.";
-    /// Transactions or idle commands beyond the limit of a session.
+    /// The session exceeded its limit on transactions or on commands that carry no mail.
     too_many_commands = 421 (4, 7, 0) "too many commands, connect again",
         "The client sent as many messages, or as much at once, over one connection as it may.",
         "Nothing: clients connect again.";
@@ -87,7 +88,7 @@ table! {
     too_slow = 421 (4, 4, 2) "message content comes too slowly",
         "The client sends a message at less than 512 octets a second.",
         "Check the network between the client and the edge.";
-    /// Input before our greeting (RFC 5321 3.1).
+    /// The client sent input before the server's greeting (RFC 5321 3.1).
     early_talker = 554 (5, 5, 0) "input came before the greeting",
         "The client sent a command before the greeting.",
         "Let the client wait for the greeting, or set `greetingPauseSeconds` of the EdgePool to 0.";
@@ -147,12 +148,12 @@ table! {
     relay_denied = 550 (5, 7, 1) "relaying denied",
         "No RelayDomain takes mail to the recipient's domain, and none permits this client to send as the sender's domain.",
         "Declare the domain with `inbound`, or the client's network in `outbound.networks`: [configuration](../configuration.md). The edge's log names client and sender.";
-    /// The local part has `%`, `!` or `@`, which a downstream server could interpret as another
-    /// address.
+    /// The recipient's local part has `%`, `!` or `@`, which a downstream server could interpret as
+    /// another address.
     routed_recipient = 550 (5, 7, 1) "relaying denied: the local part names another destination",
         "The recipient has `%`, `!` or `@` in its local part, and the client may not send for the tenant of that domain. The domain's mail server could forward such mail to anybody.",
         "Send to the final address. The tenant's own clients may use such addresses.";
-    /// A network rule would permit the client, but the pool's `clientAddress` is not set.
+    /// A network rule would permit the client, but the EdgePool's `clientAddress` field is not set.
     client_address_missing = 550 (5, 7, 1) "relaying denied: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, so `networks` permit no client.",
         "Set it: [client addresses](../client-addresses.md).";
@@ -170,8 +171,8 @@ table! {
     too_many_recipients = 452 (4, 5, 3) "too many recipients, send the rest in another transaction",
         "The transaction has as many recipients as one may have.",
         "Nothing: clients send the rest in another transaction. `limits.recipients` of the EdgePool is the limit.";
-    /// The recipient belongs to another tenant or class, and must be sent in a separate
-    /// transaction.
+    /// The recipient belongs to a different tenant or traffic class than the first recipient, and
+    /// must be sent in a separate transaction.
     other_tenant = 452 (4, 5, 3) "send this recipient in another transaction",
         "The recipient belongs to another tenant or class than the first one of the transaction.",
         "Nothing: clients send it again in another transaction.";
@@ -179,11 +180,11 @@ table! {
     starttls_required = 530 (5, 7, 0) "must issue STARTTLS first",
         "The listener takes mail under TLS only.",
         "Switch STARTTLS on in the client, or set `tls.mode` of the listener to `Optional` (`--require-starttls`).";
-    /// STARTTLS: the handshake is next (RFC 3207 section 4).
+    /// The reply to STARTTLS, after which the TLS handshake begins (RFC 3207 section 4).
     ready_for_tls = 220 (2, 0, 0) "ready to start TLS",
         "STARTTLS: the handshake follows",
         "";
-    /// AUTH (RFC 4954 section 6).
+    /// Authentication succeeded (RFC 4954 section 6).
     auth_ok = 235 (2, 7, 0) "authentication successful",
         "AUTH, or the last step of a login",
         "";
@@ -199,7 +200,7 @@ table! {
     auth_unavailable = 454 (4, 7, 0) "cannot check the login now, try again later",
         "The node cannot check the login now; the edge's log has the cause.",
         "Nothing if it passes: clients log in again.";
-    /// A login must come first (RFC 4954 section 6).
+    /// The client must authenticate before sending mail (RFC 4954 section 6).
     auth_required = 530 (5, 7, 0) "authentication required",
         "The listener takes mail only after a login.",
         "Give the client a user name and a password: `postroad account add` makes them.";
@@ -288,7 +289,7 @@ table! {
     filter_failed = 554 (5, 3, 0) "a mail filter failed",
         "A milter with `onFailure: Reject` could not be reached, did not answer in time, or broke the protocol.",
         "The edge's log names the milter and the cause: [filters](../filters.md). The message must be sent again.";
-    /// The disks of a majority of a group's queue nodes are full (RFC 3463 3.4).
+    /// The disks are full on a majority of the queue nodes in a Raft group (RFC 3463 3.4).
     queue_full = 452 (4, 3, 1) "queue full, try again later",
         "The disks of the queue nodes are full.",
         "`postroad queue summary` shows for which destinations mail waits. Make room: [operation](../operation.md).";

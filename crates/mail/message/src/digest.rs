@@ -35,8 +35,8 @@ impl Digester {
     }
 }
 
-/// Size and digest of the header fields that the relay prepends to a body. They are known only at
-/// the final dot, after the content is stored, so they have a separate digest.
+/// Size and digest of the header fields that the relay prepends to a message. The fields are known
+/// only at the end of DATA, after the content is stored, so they have a separate digest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeadDigest {
     /// Size in bytes.
@@ -45,12 +45,14 @@ pub struct HeadDigest {
     pub digest: Digest,
 }
 
-/// The expected digests of a body's parts.
+/// The expected digests of a stored message: one for the header fields that the relay prepended,
+/// and one for the received content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BodyDigest {
-    /// The prepended header fields, or `None` if the body has a single part.
+    /// The size and digest of the header fields that the relay prepended, or `None` if `content`
+    /// covers the whole message.
     pub head: Option<HeadDigest>,
-    /// Digest of the content after the head.
+    /// Digest of the content that follows the prepended header fields.
     pub content: Digest,
 }
 
@@ -76,7 +78,7 @@ impl BodyDigest {
 #[derive(Clone)]
 pub struct BodyVerifier {
     expected: BodyDigest,
-    /// Bytes of the head not yet received.
+    /// Number of bytes of the prepended header fields that have not been hashed yet.
     head_left: usize,
     damaged: bool,
     digester: Digester,

@@ -42,8 +42,8 @@ impl Domain {
         Domain("localhost".into())
     }
 
-    /// RFC 5321 4.1.2: `sub-domain = Let-dig [Ldh-str]`. Underscores are also accepted, because
-    /// real mail domains use them.
+    /// Parses an ASCII domain (RFC 5321 4.1.2: `sub-domain = Let-dig [Ldh-str]`). Underscores are
+    /// also accepted, because real mail domains use them.
     fn from_ascii(text: &str) -> Result<Domain, AddressError> {
         let text = text.strip_suffix('.').unwrap_or(text);
         if text.is_empty() {

@@ -5,7 +5,7 @@
 //! long lines use quoted-printable, and non-ASCII addresses use the 7-bit form of RFC 6533. The
 //! exception is the DSN's own recipient: if that address is not ASCII, the DSN requires SMTPUTF8.
 
-mod about;
+mod original_fields;
 mod seven_bit;
 
 use std::fmt::Write;
@@ -13,7 +13,7 @@ use std::fmt::Write;
 use crate::limits::{DIAGNOSTIC_BYTES_MAX, RETURNED_HEADER_BYTES_MAX};
 use crate::reply::{EnhancedCode, truncate_utf8};
 use crate::time::date;
-use about::OriginalFields;
+use original_fields::OriginalFields;
 
 /// The outcome that a DSN reports for all its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +46,8 @@ pub struct ReportedRecipient<'a> {
     /// Time of the last attempt in milliseconds since the Unix epoch, or `None` if there was none
     /// or it is unknown.
     pub last_attempt_millis: Option<u64>,
-    /// For delay notifications, the time at which retries end.
+    /// For delay notifications, the time at which retries end, in milliseconds since the Unix
+    /// epoch.
     pub will_retry_until_millis: Option<u64>,
 }
 
@@ -105,7 +106,7 @@ impl Dsn<'_> {
             &mut text,
             &boundary,
             "Notification",
-            TEXT,
+            TEXT_PART_TYPE,
             explained.as_bytes(),
         );
         self.write_status_part(&mut text, &boundary);
@@ -113,8 +114,14 @@ impl Dsn<'_> {
         let content = self.original_content.unwrap_or_default();
         let whole = [&header, &b"\r\n"[..], content].concat();
         match self.original_content.is_some() && seven_bit::is_seven_bit_clean(&whole) {
-            true => write_part(&mut text, &boundary, "Message", MESSAGE, &whole),
-            false => write_part(&mut text, &boundary, "Message header", HEADERS, &header),
+            true => write_part(&mut text, &boundary, "Message", MESSAGE_PART_TYPE, &whole),
+            false => write_part(
+                &mut text,
+                &boundary,
+                "Message header",
+                HEADERS_PART_TYPE,
+                &header,
+            ),
         }
         let _ = write!(text, "--{boundary}--\r\n");
         ComposedDsn {
@@ -131,7 +138,7 @@ impl Dsn<'_> {
             DsnAction::Delayed => "Mail is delayed (nothing is to be done yet)",
             DsnAction::Relayed => "Mail was passed on",
         };
-        let about = OriginalFields::read(self.original_header);
+        let about = OriginalFields::from_header(self.original_header);
         let mut subject_field = String::new();
         let colon = if about.subject.is_some() { ":" } else { "" };
         let subject = format!("{subject}{colon}");
@@ -215,13 +222,13 @@ impl Dsn<'_> {
             seven_bit::write_field(text, "Original-Envelope-Id", id.split_whitespace());
         }
         for recipient in self.recipients {
-            self.recipient_status(text, recipient);
+            self.write_recipient_status(text, recipient);
         }
         text.push_str("\r\n");
     }
 
-    /// RFC 3464 section 2.3.
-    fn recipient_status(&self, text: &mut String, recipient: &ReportedRecipient<'_>) {
+    /// Appends the per-recipient fields of the delivery status part (RFC 3464 section 2.3).
+    fn write_recipient_status(&self, text: &mut String, recipient: &ReportedRecipient<'_>) {
         let address = one_line(recipient.address, usize::MAX);
         // RFC 6533 section 3: non-ASCII addresses use the address type `utf-8`.
         let (kind, address) = match address.is_ascii() {
@@ -294,15 +301,21 @@ fn format_duration(millis: u64) -> String {
 }
 
 /// Media type and 7-bit charset parameter of the human-readable part.
-const TEXT: (&str, &str) = ("text/plain", "; charset=us-ascii");
+const TEXT_PART_TYPE: (&str, &str) = ("text/plain", "; charset=us-ascii");
 /// Media type of a returned message.
-const MESSAGE: (&str, &str) = ("message/rfc822", "");
+const MESSAGE_PART_TYPE: (&str, &str) = ("message/rfc822", "");
 /// Media type of a returned header block (RFC 3462 section 2).
-const HEADERS: (&str, &str) = ("text/rfc822-headers", "");
+const HEADERS_PART_TYPE: (&str, &str) = ("text/rfc822-headers", "");
 
 /// Writes a MIME part, verbatim if 7-bit clean and otherwise as quoted-printable. The boundary
 /// cannot occur in the content, which predates the DSN's ID.
-fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str), content: &[u8]) {
+fn write_part(
+    text: &mut String,
+    boundary: &str,
+    description: &str,
+    kind: (&str, &str),
+    content: &[u8],
+) {
     let plain = Some(content).filter(|content| seven_bit::is_seven_bit_clean(content));
     let plain = plain.and_then(|content| std::str::from_utf8(content).ok());
     let (kind, usual) = kind;
@@ -314,7 +327,7 @@ fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str)
     };
     let _ = write!(
         text,
-        "--{boundary}\r\nContent-Description: {about}\r\nContent-Type: {kind}{charset}\r\n\
+        "--{boundary}\r\nContent-Description: {description}\r\nContent-Type: {kind}{charset}\r\n\
          Content-Transfer-Encoding: {encoding}\r\n\r\n"
     );
     match plain {

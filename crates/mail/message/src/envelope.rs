@@ -10,13 +10,14 @@ use crate::notify::{MessageDsn, RecipientDsn};
 pub struct Envelope {
     /// The address to which bounces are sent.
     pub return_path: ReversePath,
-    /// At most [`crate::limits::RECIPIENTS_MAX`], in the order of their RCPT.
+    /// The recipients in the order of their RCPT commands, at most
+    /// [`crate::limits::RECIPIENTS_MAX`].
     pub recipients: Vec<Mailbox>,
-    /// At the edge: BODY=8BITMIME was declared (RFC 6152). On delivery: the content has non-ASCII
-    /// bytes.
+    /// When receiving, whether the client declared BODY=8BITMIME (RFC 6152). When delivering,
+    /// whether the content has non-ASCII bytes.
     pub eight_bit: bool,
-    /// At the edge: SMTPUTF8 was declared (RFC 6531). On delivery: the header block requires it;
-    /// addresses are checked separately.
+    /// When receiving, whether the client declared SMTPUTF8 (RFC 6531). When delivering, whether
+    /// the header block requires SMTPUTF8; addresses are checked separately.
     pub smtputf8: bool,
     /// Message-level DSN parameters.
     pub dsn: MessageDsn,

@@ -1,6 +1,7 @@
-//! Escapes characters with which text from the network could mislead a reader of our output.
+//! Escapes control and invisible characters in untrusted text, so that it cannot mislead someone
+//! reading logs or terminal output.
 //!
-//! They are written as in JSON (`\u202e`), so escaping a JSON document does not change its value.
+//! The escapes are those of JSON (`\u202e`), so escaping a JSON document does not change its value.
 
 use std::borrow::Cow;
 use std::fmt::Write;

@@ -1,19 +1,21 @@
-//! The addresses of a return path domain at which late bounces and complaints arrive, recognized by
-//! their shape.
+//! Recognizes the special addresses in a return path domain that receive asynchronous bounces and
+//! spam complaints.
 
 use crate::Mailbox;
 
-/// The local part that people register with feedback loops. It is unusual, because the domain may
-/// have mailboxes too.
+/// The local part of the address that users register with mailbox providers' feedback loops. The
+/// name is deliberately unusual, because the domain may also have ordinary mailboxes.
 pub const FEEDBACK_LOOP: &str = "feedback-loop";
-/// Begins a signed return path; the digit is the version of the format.
+/// The prefix of the local part of a signed return path. The digit is the format version.
 pub const PREFIX: &str = "pr1-";
-/// Base32 characters after the prefix.
+/// Number of base32 characters that follow the prefix in a signed return path.
 pub const TOKEN_CHARS: usize = 56;
-// RFC 5321 section 4.5.3.1.1.
+// A signed return path must fit the 64-byte local part that all servers accept (RFC 5321 section
+// 4.5.3.1.1).
 const _: () = assert!(PREFIX.len() + TOKEN_CHARS <= 64);
 
-/// The token of an address that looks like a signed return path, in any letter case.
+/// Returns the base32 token of `address` if it has the form of a signed return path, in any letter
+/// case. The signature is not verified.
 pub fn token(address: &Mailbox) -> Option<&str> {
     let (prefix, token) = address.local().split_at_checked(PREFIX.len())?;
     let is_base32 = token
@@ -26,14 +28,14 @@ pub fn token(address: &Mailbox) -> Option<&str> {
 /// The header field that repeats the signed return path, for complaints in which it is redacted.
 pub const RETURN_PATH_FIELD: &str = "X-Postroad-Feedback";
 
-/// The whole field for a signed return path, with its line end. The value has no `@`, because
-/// providers redact whatever looks like an address.
+/// Formats the header field that repeats a signed return path, including its CRLF. The value has no
+/// `@`, because providers redact anything that looks like an address.
 pub fn return_path_field(signed: &Mailbox) -> String {
     let (local, domain) = (signed.local(), signed.destination());
     format!("{RETURN_PATH_FIELD}: {local};\r\n {}\r\n", domain.as_str())
 }
 
-/// The return path in the value of such a field.
+/// Parses the signed return path from the value of an `X-Postroad-Feedback` header field.
 pub fn parse_return_path_field(value: &str) -> Option<Mailbox> {
     let (local, domain) = value.split_once(';')?;
     Mailbox::parse(&format!("{}@{}", local.trim(), domain.trim()), false).ok()

@@ -124,7 +124,8 @@ impl HeaderScanner {
         .into_iter()
         .flatten()
         {
-            // These values end up in queue rows, logs and terminals.
+            // Replace control characters, because these values are stored in the queue and shown in
+            // logs and terminals.
             *text = text
                 .trim()
                 .replace(|c: char| c.is_control() && c != '\t', "?");
@@ -155,7 +156,7 @@ impl HeaderScanner {
         let folded = self.is_folded(line);
         let name = field_name(text);
         if !blank && !folded && name.is_none() {
-            // Content without an empty line before it: the block ends here.
+            // The line is not a header field, so the body starts here without a blank line.
             self.done = true;
             return;
         }

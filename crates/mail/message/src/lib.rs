@@ -25,9 +25,9 @@ pub mod mime;
 pub mod named;
 pub mod notify;
 mod reason;
+mod redact;
 mod relay_mark;
 mod reply;
-mod shown;
 pub mod submission;
 pub mod time;
 pub mod trace;
@@ -38,12 +38,12 @@ pub use domain::{Destination, Domain, Host};
 pub use envelope::Envelope;
 pub use mbox::is_mbox_line;
 pub use notify::{MessageDsn, Notify, RecipientDsn, ReturnContent};
+pub use redact::{AddressDetail, ParseAddressDetailError};
 pub use relay_mark::RelayMark;
 pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
-pub use shown::{AddressDetail, ParseAddressDetailError};
 
-/// Returns a message's shard: the low byte of its ID modulo `shards`, which is a power of two of at
-/// most 256.
+/// Returns the queue shard that stores a message: the low byte of its ID modulo `shards`, which is
+/// a power of two of at most 256.
 pub fn shard(message: Ulid, shards: u32) -> u32 {
     (message.0 & 0xff) as u32 % shards.max(1)
 }

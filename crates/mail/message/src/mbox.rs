@@ -7,8 +7,8 @@ const DAYS: [&[u8]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"
 /// Maximum words in a separator line: `From`, the sender, and a date with time zone.
 const MBOX_WORDS_MAX: usize = 9;
 
-/// Whether the line starts with `From `, after any number of `>`, and is not the field `From :`.
-/// Only the lines after it can show whether it is an mbox line or text.
+/// Returns whether the line starts with `From `, after any number of `>`, and is not the header
+/// field `From :`. Only the following lines can show whether it is an mbox separator or body text.
 pub(crate) fn starts_like_mbox_line(line: &[u8]) -> bool {
     matches!(
         unquoted(line).strip_prefix(b"From"),

@@ -75,14 +75,14 @@ impl fmt::Display for Notify {
 /// The DSN parameters of a RCPT command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecipientDsn {
-    /// NOTIFY.
+    /// The NOTIFY parameter, if given.
     pub notify: Option<Notify>,
     /// ORCPT: the recipient address before any rewriting, or empty if not given.
     pub original: String,
 }
 
 impl RecipientDsn {
-    /// Whether RCPT had none of the parameters.
+    /// Returns whether the RCPT command had neither NOTIFY nor ORCPT.
     pub fn is_empty(&self) -> bool {
         self.notify.is_none() && self.original.is_empty()
     }
@@ -146,14 +146,14 @@ pub enum ReturnContent {
 /// The DSN parameters of a MAIL command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MessageDsn {
-    /// RET.
+    /// The RET parameter, if given.
     pub returned: Option<ReturnContent>,
     /// ENVID: the sender's identifier for the message, or empty if not given.
     pub envid: String,
 }
 
 impl MessageDsn {
-    /// Whether MAIL had none of the parameters.
+    /// Returns whether the MAIL command had neither RET nor ENVID.
     pub fn is_empty(&self) -> bool {
         self.returned.is_none() && self.envid.is_empty()
     }
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_keeps_every_notification_that_was_asked_for() {
+    fn merge_keeps_all_requested_notifications() {
         let dsn = |notify: &str| RecipientDsn {
             notify: Notify::parse(notify),
             original: String::new(),

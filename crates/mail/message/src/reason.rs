@@ -10,7 +10,7 @@ pub enum Reason {
     UnknownDomain = 2,
     /// The mailbox is full or disabled.
     Mailbox = 3,
-    /// The message is too large, malformed, or taken for spam.
+    /// The message is too large, malformed, or classified as spam.
     Content = 4,
     /// The sender is not authenticated or not allowed.
     Policy = 5,
@@ -20,7 +20,7 @@ pub enum Reason {
     Setup = 7,
     /// No session with the host was possible.
     Connection = 8,
-    /// None of the above.
+    /// The failure fits no other class.
     Other = 9,
 }
 

@@ -9,7 +9,7 @@ use crate::limits::REPLY_LINE_BYTES_MAX;
 /// Maximum overhead of a reply line in bytes: both codes, their separators and CRLF.
 const LINE_FRAME_BYTES: usize = "250 2.999.999 \r\n".len();
 
-/// `class.subject.detail` (RFC 3463 section 2).
+/// An enhanced status code of the form `class.subject.detail` (RFC 3463 section 2).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EnhancedCode {
     /// 2 for success, 4 for a transient failure, 5 for a permanent failure.
@@ -39,7 +39,7 @@ impl EnhancedCode {
             "5" => 5,
             _ => return None,
         };
-        // RFC 3463 section 2: one to three digits.
+        // Subject and detail each have one to three digits (RFC 3463 section 2).
         let mut number = || {
             parts
                 .next()
@@ -73,7 +73,7 @@ impl fmt::Debug for EnhancedCode {
 pub struct Reply {
     /// The three-digit reply code, 2xx to 5xx.
     pub code: u16,
-    /// The enhanced status code, where the peer or the table gives one.
+    /// The enhanced status code, if the reply has one.
     pub enhanced: Option<EnhancedCode>,
     /// The text without codes. Lines are separated by a line feed.
     pub text: Cow<'static, str>,
@@ -242,7 +242,8 @@ impl ReplyParser {
         };
         let text = String::from_utf8_lossy(parsed.text);
         let (head, tail) = text.split_once(' ').unwrap_or((&text, ""));
-        // RFC 2034 section 4: the class is that of the reply code.
+        // Accept an enhanced code only if its class matches the first digit of the reply code
+        // (RFC 2034 section 4).
         let class = parsed.code / 100;
         let enhanced = EnhancedCode::parse(head).filter(|e| u16::from(e.class) == class);
         if std::mem::replace(&mut self.begun, true) {
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_survives_print_and_parse() {
+    fn reply_round_trips_through_wire_format() {
         let reply = Reply::new(
             452,
             Some(EnhancedCode::new(4, 5, 3)),

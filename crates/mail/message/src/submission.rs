@@ -51,7 +51,8 @@ pub struct DefaultFields {
 pub struct SubmittedHeader {
     defaults: DefaultFields,
     buffer: Vec<u8>,
-    /// The end of the leading lines that start like mbox lines. Fields follow them.
+    /// Offset just after any leading lines that start like mbox separators. The header fields begin
+    /// here.
     mbox_end: usize,
     /// Offset of the first line not yet known to belong to the header.
     end: usize,
@@ -107,7 +108,8 @@ impl SubmittedHeader {
             self.end = next;
         }
         self.searched = self.buffer.len();
-        // This must be an unterminated body line: a header this large was already rejected.
+        // If the buffer is this large, the unterminated line must be body text, because a header of
+        // this size would already have been rejected.
         (self.buffer.len() > 2 * HEADER_BYTES_MAX).then(|| self.compose(self.end))
     }
 
@@ -121,9 +123,10 @@ impl SubmittedHeader {
         self.buffer.len()
     }
 
-    /// The name of each field in lower case, and where it begins.
+    /// Returns the lower-case name and start offset of each header field.
     ///
-    /// Not kept while the header arrives: for short fields the list is many times their size.
+    /// The list is not maintained while the header arrives, because for short fields it is many
+    /// times larger than the fields.
     fn field_starts(&self) -> Vec<(String, usize)> {
         let (mut starts, mut at) = (Vec::new(), self.mbox_end);
         for field in crate::header::fields(&self.buffer[at..self.end]) {
@@ -427,7 +430,8 @@ mod tests {
             let lines: Vec<String> = lines.collect();
             let taken = submit(&lines.concat());
             let mut rest = &taken[..];
-            // Before a real header, these are mbox lines.
+            // If the message has a real header, leading `From ` lines are mbox separators and are
+            // expected to be removed.
             let has_header = !taken.starts_with("From: <a@b.example>");
             let is_removed = |line: &String| has_header && starts_like_mbox_line(line.as_bytes());
             for line in lines.into_iter().skip_while(is_removed) {

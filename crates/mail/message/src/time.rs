@@ -23,7 +23,7 @@ mod tests {
     use super::date;
 
     #[test]
-    fn dates_are_those_of_rfc_5322() {
+    fn formats_rfc_5322_dates() {
         assert_eq!(date(1_700_000_000_999), "Tue, 14 Nov 2023 22:13:20 +0000");
         assert_eq!(date(0), "Thu, 1 Jan 1970 00:00:00 +0000");
         assert_eq!(date(u64::MAX), date(0));

@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use crate::address::Mailbox;
 use crate::time::date;
 
-/// The value of `with` (RFC 3848, RFC 6531 4.3, RFC 5321 4.4).
+/// The protocol named in the `with` clause of a `Received` field (RFC 3848, RFC 6531 4.3, RFC 5321
+/// 4.4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Protocol {
-    /// EHLO, not HELO.
+    /// Whether the client greeted with EHLO rather than HELO.
     pub extended: bool,
-    /// Over TLS.
+    /// Whether the session used TLS.
     pub tls: bool,
-    /// After AUTH.
+    /// Whether the client authenticated with AUTH.
     pub authenticated: bool,
     /// SMTPUTF8 was declared for this message.
     pub utf8: bool,
@@ -61,7 +62,8 @@ pub struct Received<'a> {
 }
 
 impl Received<'_> {
-    /// The field with its CRLF, folded so that each clause group has its own line.
+    /// Formats the `Received` field with its final CRLF, folded so that each group of clauses has
+    /// its own line.
     pub fn compose(&self) -> Vec<u8> {
         let mut text = String::with_capacity(256);
         let address = match self.client {

@@ -3,7 +3,8 @@
 
 use message::Mailbox;
 
-/// The text of an element of one case.
+/// Returns the text of the XML element `name` in one test case, or an empty string if there is
+/// none.
 fn element<'a>(case: &'a str, name: &str) -> &'a str {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     case.split_once(&open)
@@ -13,7 +14,7 @@ fn element<'a>(case: &'a str, name: &str) -> &'a str {
 
 /// Decodes XML entities, and control characters, which the suite writes as U+2400 and above because
 /// XML forbids them.
-fn text(xml: &str) -> String {
+fn decode_xml_text(xml: &str) -> String {
     let mut out = String::new();
     let mut rest = xml;
     while let Some((before, entity)) = rest.split_once('&') {
@@ -43,7 +44,7 @@ fn text(xml: &str) -> String {
 }
 
 /// Nonstandard addresses that are accepted because they occur in practice.
-const IN_USE: [&str; 3] = [".test@iana.org", "test.@iana.org", "test@iana.org."];
+const ACCEPTED_NONSTANDARD: [&str; 3] = [".test@iana.org", "test.@iana.org", "test@iana.org."];
 
 #[test]
 fn paths_follow_the_smtp_grammar() {
@@ -69,7 +70,7 @@ fn paths_follow_the_smtp_grammar() {
 }
 
 #[test]
-fn cases_of_isemail() {
+fn isemail_suite_passes() {
     let Some(suite) = public_suites::read("isemail-tests.xml") else {
         return;
     };
@@ -77,15 +78,16 @@ fn cases_of_isemail() {
     for case in suite.split("<test id=").skip(1) {
         let (category, diagnosis) = (element(case, "category"), element(case, "diagnosis"));
         let expected = match category {
-            // Accepted although longer than the required minimum; see `limits::MAILBOX_BYTES_MAX`.
+            // Local parts longer than 64 bytes are accepted, because that is only the minimum that
+            // RFC 5321 requires. See `limits::MAILBOX_BYTES_MAX`.
             _ if diagnosis == "ISEMAIL_RFC5322_LOCAL_TOOLONG" => true,
-            _ if IN_USE.contains(&element(case, "address")) => true,
+            _ if ACCEPTED_NONSTANDARD.contains(&element(case, "address")) => true,
             "ISEMAIL_VALID_CATEGORY" | "ISEMAIL_RFC5321" | "ISEMAIL_DNSWARN" => true,
             "ISEMAIL_ERR" | "ISEMAIL_RFC5322" => false,
-            // Comments and folding do not apply to SMTP.
+            // Skip cases about comments and folding, which do not apply to SMTP.
             _ => continue,
         };
-        let address = text(element(case, "address"));
+        let address = decode_xml_text(element(case, "address"));
         let result = Mailbox::parse(&address, true);
         match expected {
             true => taken += 1,

@@ -1,4 +1,5 @@
-//! Output and memory of a conversion are linear in the message, whatever it repeats.
+//! Tests that the output size and memory use of MIME conversion are linear in the message size, for
+//! messages made of repeated patterns.
 
 use std::sync::Arc;
 
@@ -6,25 +7,27 @@ use message::mime::{Analyzer, NextHopSupport, Rewriter};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// Bytes of each of the two repeated stretches. Both together fill the header that an edge accepts.
+/// Size in bytes of each of the two repeated runs in a test message. Together they fill the largest
+/// header that an edge node accepts.
 const RUN_BYTES: usize = 120_000;
-/// Peak allocation for each byte of the message. It counts spare capacity, and both buffers while a
-/// vector grows, so it is about three times the memory in use.
+/// Allowed peak allocation, in bytes per byte of the message. The measurement includes spare
+/// capacity, and both buffers while a vector grows, so it is about three times the memory in use.
 const MEMORY_FACTOR: u64 = 48;
 
-/// A message `start`, `first` many times, `middle`, `second` many times, `end`.
+/// A template for a test message, with five pieces: a start, a repeated unit, a middle, a second
+/// repeated unit and an end.
 #[derive(Clone, Copy)]
-struct Shape([&'static [u8]; 5]);
+struct MessageTemplate([&'static [u8]; 5]);
 
-impl Shape {
+impl MessageTemplate {
     fn message(self, run_bytes: usize) -> Vec<u8> {
-        let Shape([start, first, middle, second, end]) = self;
+        let MessageTemplate([start, first, middle, second, end]) = self;
         let run = |unit: &[u8]| unit.repeat(run_bytes / unit.len());
         [start, &run(first)[..], middle, &run(second)[..], end].concat()
     }
 }
 
-impl std::fmt::Debug for Shape {
+impl std::fmt::Debug for MessageTemplate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -84,17 +87,18 @@ const UNITS: &[&[u8]] = &[
     b"\r\n--b\r\nTo:\x80\r\n\r\n\x80",
     NESTED,
 ];
-const JOINTS: &[&[u8]] = &[b"", b"=", b"=\"", b"*0=", b":", b"?=", b"\r\n", BODY];
+const SEPARATORS: &[&[u8]] = &[b"", b"=", b"=\"", b"*0=", b":", b"?=", b"\r\n", BODY];
 
-fn assert_linear(shape: Shape, takes: NextHopSupport) {
-    // The small message fails a quadratic conversion before the large one exhausts the memory.
+fn assert_linear(shape: MessageTemplate, support: NextHopSupport) {
+    // Try a small message first, so that a quadratic conversion fails the test before the large
+    // message exhausts memory.
     for run_bytes in [RUN_BYTES / 16, RUN_BYTES] {
         let message = shape.message(run_bytes);
         let mut output_bytes = message.len();
         let allocations = allocation_counter::measure(|| {
-            let mut survey = Analyzer::for_next_hop(takes);
-            survey.push(&message);
-            let plan = survey.finish();
+            let mut analyzer = Analyzer::for_next_hop(support);
+            analyzer.push(&message);
+            let plan = analyzer.finish();
             if plan.is_needed() {
                 let mut rewriter = Rewriter::new(Arc::new(plan));
                 output_bytes = rewriter.push(&message).len() + rewriter.finish().len();
@@ -135,7 +139,7 @@ fn the_most_expensive_known_messages_are_linear() {
         ],
     ];
     for shape in shapes {
-        assert_linear(Shape(shape), NextHopSupport::default());
+        assert_linear(MessageTemplate(shape), NextHopSupport::default());
     }
 }
 
@@ -151,12 +155,12 @@ proptest! {
     fn any_repetition_is_linear(
         start in select(STARTS),
         first in select(UNITS),
-        middle in select(JOINTS),
+        middle in select(SEPARATORS),
         second in select(UNITS),
-        end in select(JOINTS),
+        end in select(SEPARATORS),
         eight_bit: bool,
         utf8_header: bool,
     ) {
-        assert_linear(Shape([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
+        assert_linear(MessageTemplate([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
     }
 }

@@ -13,20 +13,20 @@ const EIGHT_BIT: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: false,
 };
-const ALL: NextHopSupport = NextHopSupport {
+const EIGHT_BIT_AND_UTF8: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: true,
 };
 
-fn plan(message: &[u8], takes: NextHopSupport) -> ConversionPlan {
-    let mut survey = Analyzer::new(takes);
-    survey.push(message);
-    survey.finish()
+fn plan(message: &[u8], support: NextHopSupport) -> ConversionPlan {
+    let mut analyzer = Analyzer::new(support);
+    analyzer.push(message);
+    analyzer.finish()
 }
 
-fn sent(message: impl AsRef<[u8]>, takes: NextHopSupport) -> String {
+fn sent(message: impl AsRef<[u8]>, support: NextHopSupport) -> String {
     let message = message.as_ref();
-    let plan = plan(message, takes);
+    let plan = plan(message, support);
     let mut out = message.to_vec();
     if plan.is_needed() {
         let mut rewriter = Rewriter::new(Arc::new(plan));
@@ -43,9 +43,12 @@ fn text_is_encoded_once_and_labelled() {
                  Content-Transfer-Encoding: quoted-printable\r\n\r\nWir w=C3=BCnschen allen ein gutes neues Jahr.\r\n";
     assert_eq!(sent(text, NextHopSupport::default()), after);
     assert_eq!(sent(after, NextHopSupport::default()), after);
-    // A next hop that accepts UTF-8 gets it unchanged.
-    assert_eq!(sent(text, ALL), text);
-    let latin = sent(b"Subject: Gr\xfc\xdfe\r\nX: \xc3\xbc\r\n\r\nx\r\n", ALL);
+    // The message is unchanged for a next hop that accepts UTF-8.
+    assert_eq!(sent(text, EIGHT_BIT_AND_UTF8), text);
+    let latin = sent(
+        b"Subject: Gr\xfc\xdfe\r\nX: \xc3\xbc\r\n\r\nx\r\n",
+        EIGHT_BIT_AND_UTF8,
+    );
     assert_eq!(
         latin,
         "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nX: \u{fc}\r\n\r\nx\r\n"
@@ -61,7 +64,7 @@ fn text_is_encoded_once_and_labelled() {
 }
 
 #[test]
-fn a_text_without_a_charset_gets_one_that_fits() {
+fn missing_charset_is_detected_and_declared() {
     let declared = |message: &[u8]| {
         let after = sent(message, NextHopSupport::default());
         let at = after.find("charset=").map(|at| at + 8);
@@ -89,7 +92,7 @@ fn a_text_without_a_charset_gets_one_that_fits() {
         declared(b"Content-Type: text/plain; charset=koi8-r\r\n\r\n\xfc\r\n"),
         Some("koi8-r".into())
     );
-    // The body declares its own charset.
+    // No charset is added if the HTML body declares its own.
     let html = b"Content-Type: text/html\r\n\r\n<meta Charset=koi8-r>\xfc\r\n";
     assert!(
         sent(html, NextHopSupport::default())
@@ -127,7 +130,8 @@ fn shorter_encoding_is_chosen_per_part() {
     assert_eq!(parts[4], "--\r\n");
 }
 
-/// The middle multipart has no closing delimiter.
+/// The epilogue of the innermost of three nested multiparts is found, although the middle one has
+/// no closing delimiter.
 #[test]
 fn epilogue_is_found_despite_unclosed_multipart() {
     let open = |b: &str| format!("Content-Type: multipart/mixed; boundary={b}\r\n\r\n--{b}\r\n");
@@ -141,9 +145,10 @@ fn epilogue_is_found_despite_unclosed_multipart() {
     assert!(after.ends_with("\r\n--z--\r\n??\r\n--x--\r\n"), "{after}");
 }
 
-/// A client that finds no part displays the whole body.
+/// A multipart without parts is encoded as text rather than masked, because a mail client that
+/// finds no part displays the whole body.
 #[test]
-fn a_multipart_whose_boundary_never_comes_becomes_text() {
+fn multipart_without_any_delimiter_becomes_text() {
     let text = |boundary| {
         format!(
             "Subject: \u{fc}\r\nContent-Type: multipart/mixed; boundary={boundary}\r\n\r\n\u{fc}\r\n--b\r\n\r\n\u{fc}\r\n--b--\r\n\u{fc}\r\n"
@@ -168,18 +173,18 @@ fn a_multipart_whose_boundary_never_comes_becomes_text() {
 fn long_lines_are_encoded_for_every_next_hop() {
     let html = "<b>\u{fc}</b> ".repeat(1000);
     let text = format!("Content-Type: text/html; charset=utf-8\r\n\r\n{html}\r\n");
-    for takes in [NextHopSupport::default(), EIGHT_BIT, ALL] {
-        let after = sent(&text, takes);
+    for support in [NextHopSupport::default(), EIGHT_BIT, EIGHT_BIT_AND_UTF8] {
+        let after = sent(&text, support);
         assert!(after.split("\r\n").all(|line| line.len() <= 76));
         let message = MessageParser::default().parse(&after).unwrap();
         assert_eq!(message.body_html(0).unwrap(), format!("{html}\r\n"));
     }
-    // One line of base64, as some programs write it.
+    // A base64 body on a single long line, as some programs write it, is broken into short lines.
     let line = "QUJD".repeat(1000);
     let text = format!(
         "Content-Type: application/pdf\r\nContent-Transfer-Encoding: base64\r\n\r\n{line}\r\n"
     );
-    let after = sent(&text, ALL);
+    let after = sent(&text, EIGHT_BIT_AND_UTF8);
     assert!(after.split("\r\n").all(|line| line.len() <= 76));
     let message = MessageParser::default().parse(&after).unwrap();
     assert_eq!(message.parts[0].contents(), "ABC".repeat(1000).as_bytes());
@@ -196,7 +201,8 @@ fn signed_or_encrypted_content_is_unchanged() {
     ] {
         let sealed = format!("{head}\r\n--s\r\n\r\n{long}\r\n--s--");
         assert_eq!(sent(&sealed, NextHopSupport::default()), sealed);
-        // The same content nested in a message that is converted.
+        // The signed or encrypted content also stays unchanged when nested in a message that is
+        // converted.
         let is_message = head.starts_with("DKIM");
         let outer = if is_message {
             "Content-Type: message/rfc822\r\n\r\n"
@@ -218,7 +224,8 @@ fn signed_or_encrypted_content_is_unchanged() {
     }
 }
 
-/// The file name in the header is converted like any other parameter.
+/// 8-bit bytes in uuencoded data become `?`, while the file name in the header is converted like
+/// any other parameter. NUL is always encoded.
 #[test]
 fn uuencode_is_masked_and_nul_is_encoded() {
     let text = "Content-Transfer-Encoding: x-uuencode\r\nContent-Disposition: attachment; filename=\u{fc}\r\n\r\nbegin 600 \u{fc}\r\n";
@@ -230,7 +237,7 @@ fn uuencode_is_masked_and_nul_is_encoded() {
     assert_eq!(sent(&after, NextHopSupport::default()), after);
     let after = sent(
         "X: y\r\n\r\nNUL \0 in a text that nobody else needs to take\r\n",
-        ALL,
+        EIGHT_BIT_AND_UTF8,
     );
     assert!(after.contains("NUL =00 in"), "{after}");
 }
@@ -246,7 +253,8 @@ fn a_message_within_a_message_is_converted_inside() {
     );
 }
 
-/// Otherwise a malware scanner would see different parts than the mail client.
+/// Conversion never creates a line that looks like a MIME delimiter. Otherwise a malware scanner
+/// would see different parts than the mail client.
 #[test]
 fn no_line_becomes_a_delimiter() {
     for encoding in ["8bit", "quoted-printable", "base64"] {
@@ -262,7 +270,8 @@ fn no_line_becomes_a_delimiter() {
     }
 }
 
-/// Otherwise its header fields would be encoded with the body and displayed.
+/// An attached message that starts with an mbox line keeps its header. Otherwise the header fields
+/// would be encoded with the body and displayed.
 #[test]
 fn mbox_message_keeps_its_header() {
     let line = "From a@b.example Thu Dec 17 10:00:00 2026\r\n";
@@ -350,7 +359,7 @@ fn ambiguous_or_over_limit_messages_are_unchanged() {
 }
 
 #[test]
-fn a_text_without_a_header_gets_its_empty_line() {
+fn missing_blank_line_before_body_is_added() {
     let after = sent(
         "Received: by x\r\nSch\u{f6}n\r\nX: y\r\n",
         NextHopSupport::default(),
@@ -359,7 +368,7 @@ fn a_text_without_a_header_gets_its_empty_line() {
         after.ends_with("quoted-printable\r\n\r\nSch=C3=B6n\r\nX: y\r\n"),
         "{after}"
     );
-    // The same for a nested message whose only line is unterminated.
+    // The blank line is also added for a nested message whose only line is unterminated.
     let after = sent(
         "Content-Type: message/rfc822\r\n\u{fc}X: ",
         NextHopSupport::default(),
@@ -423,7 +432,7 @@ fn time_is_linear_in_the_size() {
             assert!(took < Duration::from_secs(2), "{name} {one:?}: {took:?}");
         }
     }
-    // Every repetition of the field is compared with the first one.
+    // Each repeated Content-Type field is compared with the first one, which is very long here.
     let padding = " ".repeat(250_000);
     let repeated = "Content-Type:\r\n".repeat(16_000);
     let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");

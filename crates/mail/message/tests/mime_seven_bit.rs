@@ -11,9 +11,9 @@ const MIXED: &str = "Content-Type: multipart/mixed; boundary=b|";
 const SIGNED_PART: &str = "--s|Content-Description: ü||signed ü |--s-inner|--s|";
 
 fn convert(message: &[u8], piece: usize) -> Vec<u8> {
-    let mut survey = Analyzer::for_next_hop(NextHopSupport::default());
-    message.chunks(piece).for_each(|one| survey.push(one));
-    let plan = survey.finish();
+    let mut analyzer = Analyzer::for_next_hop(NextHopSupport::default());
+    message.chunks(piece).for_each(|one| analyzer.push(one));
+    let plan = analyzer.finish();
     if !plan.is_needed() {
         return message.to_vec();
     }
@@ -26,7 +26,8 @@ fn convert(message: &[u8], piece: usize) -> Vec<u8> {
     out
 }
 
-/// `|` stands for CRLF.
+/// Converts `text` for a 7-bit next hop and checks that the result is independent of chunk size. In
+/// the input and output, `|` stands for CRLF.
 fn sent(text: &str) -> String {
     let message = text.replace('|', "\r\n").into_bytes();
     let whole = convert(&message, usize::MAX);
@@ -59,7 +60,8 @@ fn text_stays_readable_whatever_its_header_claims() {
         let message = after.replace('|', "\r\n");
         let message = MessageParser::default().parse(&message).unwrap();
         assert_eq!(message.subject(), Some("ü"), "{after}");
-        // mail-parser does not know an encoding that has a comment.
+        // Skip the case whose Content-Transfer-Encoding has a comment, which mail-parser does not
+        // understand.
         let text = message.body_text(0).unwrap_or_default();
         assert!(text.contains("großes") || before.contains("(ü)"), "{after}");
     }

@@ -7,14 +7,14 @@ use mail_parser::{Addr, HeaderValue, MessageParser, MimeHeaders, PartType};
 use message::mime::{Analyzer, ConversionPlan, LINE_BYTES_MAX, NextHopSupport, Rewriter};
 use proptest::prelude::*;
 
-fn plan(message: &[u8], takes: NextHopSupport, piece: usize) -> ConversionPlan {
-    let mut survey = Analyzer::new(takes);
-    message.chunks(piece).for_each(|one| survey.push(one));
-    survey.finish()
+fn plan(message: &[u8], support: NextHopSupport, piece: usize) -> ConversionPlan {
+    let mut analyzer = Analyzer::new(support);
+    message.chunks(piece).for_each(|one| analyzer.push(one));
+    analyzer.finish()
 }
 
-fn converted(message: &[u8], takes: NextHopSupport, piece: usize) -> Vec<u8> {
-    let plan = plan(message, takes, piece);
+fn converted(message: &[u8], support: NextHopSupport, piece: usize) -> Vec<u8> {
+    let plan = plan(message, support, piece);
     if !plan.is_needed() {
         return message.to_vec();
     }
@@ -28,17 +28,17 @@ fn converted(message: &[u8], takes: NextHopSupport, piece: usize) -> Vec<u8> {
 }
 
 /// Converts for a next hop without 8BITMIME or SMTPUTF8.
-fn seven_bit(message: &[u8]) -> Vec<u8> {
+fn to_seven_bit(message: &[u8]) -> Vec<u8> {
     converted(message, NextHopSupport::default(), usize::MAX)
 }
 
-fn one_space(text: &str) -> String {
+fn collapse_whitespace(text: &str) -> String {
     text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Collects everything that a mail client displays of an entity. Multiparts are split here, because
 /// mail-parser misparses some valid trees.
-fn read(entity: &[u8], found: &mut Vec<String>) {
+fn collect_displayed(entity: &[u8], found: &mut Vec<String>) {
     // Prepend a field, because mail-parser fails on a part without any.
     let entity = &[b"X-Part: x\r\n", entity].concat()[..];
     let message = MessageParser::default()
@@ -48,9 +48,9 @@ fn read(entity: &[u8], found: &mut Vec<String>) {
     for header in &part.headers {
         let name = header.name.as_str().to_ascii_lowercase();
         let value = match &header.value {
-            HeaderValue::Text(text) => one_space(text),
+            HeaderValue::Text(text) => collapse_whitespace(text),
             HeaderValue::Address(list) => {
-                let text = |one: Option<&str>| one_space(one.unwrap_or_default());
+                let text = |one: Option<&str>| collapse_whitespace(one.unwrap_or_default());
                 let one =
                     |one: &Addr<'_>| format!("{} <{}>", text(one.name()), text(one.address()));
                 list.iter().map(one).collect()
@@ -76,11 +76,11 @@ fn read(entity: &[u8], found: &mut Vec<String>) {
             }
             let end = memchr::memmem::find(rest, delimiter.as_bytes()).expect("it is closed");
             found.push("part".into());
-            read(&rest[2..end], found);
+            collect_displayed(&rest[2..end], found);
         }
         found.push("end".into());
     } else if kind.is_some_and(|kind| kind.ctype() == "message") {
-        read(&body[2..], found);
+        collect_displayed(&body[2..], found);
     } else {
         let message = MessageParser::default().parse(entity).expect("a part");
         found.push(match &message.parts[0].body {
@@ -90,9 +90,9 @@ fn read(entity: &[u8], found: &mut Vec<String>) {
     }
 }
 
-fn all(message: &[u8]) -> Vec<String> {
+fn displayed_content(message: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
-    read(message, &mut found);
+    collect_displayed(message, &mut found);
     found
 }
 
@@ -137,7 +137,7 @@ impl Tree {
 }
 
 /// Generates a text part's header and body, with or without a charset.
-fn text() -> impl Strategy<Value = (String, Vec<u8>)> {
+fn decode_xml_text() -> impl Strategy<Value = (String, Vec<u8>)> {
     let words = prop_oneof![
         Just("\r\n".to_owned()),
         Just("--".to_owned()),
@@ -178,7 +178,8 @@ fn leaf() -> impl Strategy<Value = Tree> {
         let head = "Content-Type: application/pdf\r\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
         (head.to_owned(), bytes.collect())
     });
-    prop_oneof![3 => text(), 1 => binary].prop_map(|(head, body)| Tree::Leaf { head, body })
+    prop_oneof![3 => decode_xml_text(), 1 => binary]
+        .prop_map(|(head, body)| Tree::Leaf { head, body })
 }
 
 fn tree() -> impl Strategy<Value = Tree> {
@@ -193,7 +194,7 @@ fn tree() -> impl Strategy<Value = Tree> {
 fn config() -> ProptestConfig {
     ProptestConfig {
         cases: 200,
-        // Fixed seed for reproducibility. Turn failures into regular tests.
+        // Use a fixed seed so that runs are reproducible. Add any failing case as a regular test.
         rng_seed: proptest::test_runner::RngSeed::Fixed(16),
         failure_persistence: None,
         ..ProptestConfig::default()
@@ -214,13 +215,13 @@ proptest! {
         tree.write(&mut 0, &mut message);
         message.extend_from_slice(b"\r\n");
 
-        let after = seven_bit(&message);
+        let after = to_seven_bit(&message);
         prop_assert!(after.is_ascii());
         for line in after.split(|b| *b == b'\n') {
             prop_assert!(line.len() <= LINE_BYTES_MAX + 1);
         }
-        prop_assert_eq!(all(&after), all(&message), "{}", String::from_utf8_lossy(&after));
-        prop_assert!(seven_bit(&after) == after, "converting twice gives something else");
+        prop_assert_eq!(displayed_content(&after), displayed_content(&message), "{}", String::from_utf8_lossy(&after));
+        prop_assert!(to_seven_bit(&after) == after, "converting twice gives something else");
         prop_assert!(converted(&message, NextHopSupport::default(), piece) == after, "pieces of {piece} octets give something else");
     }
 
@@ -235,8 +236,8 @@ proptest! {
         piece in 1..50_usize,
     ) {
         let message = pieces.concat();
-        let after = seven_bit(&message);
+        let after = to_seven_bit(&message);
         prop_assert!(converted(&message, NextHopSupport::default(), piece) == after);
-        prop_assert!(seven_bit(&after) == after);
+        prop_assert!(to_seven_bit(&after) == after);
     }
 }

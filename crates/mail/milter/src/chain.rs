@@ -96,7 +96,7 @@ struct Deadline<'a> {
     began: Instant,
     due: Instant,
     /// The deadline of the whole chain.
-    end: Instant,
+    chain_deadline: Instant,
 }
 
 impl Deadline<'_> {
@@ -106,7 +106,7 @@ impl Deadline<'_> {
             milter,
             began,
             due: began,
-            end,
+            chain_deadline: end,
         };
         deadline.restart();
         deadline
@@ -114,7 +114,7 @@ impl Deadline<'_> {
 
     fn restart(&mut self) {
         let timeout = self.milter.timeout.min(CHAIN_TIME_MAX);
-        self.due = self.end.min(Instant::now() + timeout);
+        self.due = self.chain_deadline.min(Instant::now() + timeout);
     }
 
     async fn within<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {

@@ -40,7 +40,7 @@ pub struct Conversation<'a> {
     quarantine: Option<String>,
 }
 
-/// The next action for the driver.
+/// The next I/O action that the caller of a `Conversation` must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
     /// Write these bytes to the milter.
@@ -98,13 +98,14 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// Returns the next action for the driver.
+    /// Returns the next I/O action that the caller must perform.
     ///
     /// # Errors
     /// Fails if the milter violates the protocol or a limit, which ends the conversation.
     pub fn drain(&mut self) -> Result<Next, Error> {
         while self.awaits_reply {
-            let Some((response, size)) = packet::take(&mut self.input, self.body_bytes_max)? else {
+            let Some((response, size)) = packet::read_packet(&mut self.input, self.body_bytes_max)?
+            else {
                 return Ok(Next::Read);
             };
             if let Some(next) = self.handle_response(response, size)? {
@@ -150,7 +151,7 @@ impl<'a> Conversation<'a> {
             Response::Continue if !at_end => return Ok(self.go_to(self.next_step())),
             Response::Skip if !at_end => return Ok(self.go_to(self.next_step_kind())),
             Response::Quarantine(reason) => {
-                self.quarantine = Some(refusal::reason(&reason));
+                self.quarantine = Some(refusal::sanitize_reason(&reason));
                 return Ok(None);
             }
             Response::Header(_) | Response::Body(_) if !at_end => {
@@ -164,7 +165,7 @@ impl<'a> Conversation<'a> {
             Response::Discard => Verdict::Discard,
             Response::Reject => self.rejection(Reply::filter_rejected()),
             Response::Defer => self.rejection(Reply::filter_deferred()),
-            Response::Reply(text) => self.rejection(refusal::reply(&text)?),
+            Response::Reply(text) => self.rejection(refusal::parse_reply(&text)?),
         };
         let changes = Vec::new();
         Ok(Some(Next::Done(Decision { verdict, changes })))
@@ -211,8 +212,8 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// Builds a rejection. The single remaining reply applies to all recipients (RFC 5321 section
-    /// 4.2.5), so it names the recipient that caused it.
+    /// Builds a rejection verdict. The one SMTP reply after the content applies to all recipients
+    /// (RFC 5321 section 4.2.5), so the text names the recipient that the milter rejected.
     fn rejection(&self, reply: Reply) -> Verdict {
         let recipients = &self.session.envelope.recipients;
         Verdict::Refuse(match self.step {

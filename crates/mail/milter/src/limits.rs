@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// How long all milters together may take for one message, however much progress they report. A
-/// client waits ten minutes for the reply (RFC 5321 4.5.3.2.6), and the queue needs a part of that.
+/// Total timeout of all milters for one message, even if they report progress. An SMTP client waits
+/// ten minutes for the reply (RFC 5321 4.5.3.2.6), and writing to the queue needs part of that
+/// time.
 pub const CHAIN_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum body bytes per packet to a milter: libmilter's limit unless more is negotiated.

@@ -120,7 +120,7 @@ impl Message {
                     value,
                 } => fields.replace(*occurrence, name, value)?,
                 Change::Delete { occurrence, name } => fields.delete(*occurrence, name),
-                Change::Body(new) => body = canonical(new),
+                Change::Body(new) => body = normalize_line_endings(new),
             }
         }
         let header = fields.into_header();
@@ -141,7 +141,7 @@ fn field_length(text: &[u8]) -> Option<usize> {
     Some(memrchr(b'\n', field)? + 1)
 }
 
-/// The lines of a text, without their ends.
+/// Splits `text` into lines without their line endings.
 fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split_inclusive(|byte| *byte == b'\n').map(|line| {
         let last = line.iter().rposition(|b| !matches!(b, b'\r' | b'\n'));
@@ -156,7 +156,7 @@ fn write_line(line: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-fn canonical(body: &[u8]) -> Bytes {
+fn normalize_line_endings(body: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(body.len() + 2);
     lines(body).for_each(|line| write_line(line, &mut out));
     out.into()

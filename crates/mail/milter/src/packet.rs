@@ -15,7 +15,7 @@ pub(crate) mod action {
     const CHANGE_HEADERS: u32 = 0x10;
     const QUARANTINE: u32 = 0x20;
     const SET_MACROS: u32 = 0x100;
-    /// All actions that do not change the envelope.
+    /// The actions offered to a milter: all that do not change the envelope.
     pub const OFFERED: u32 = ADD_HEADERS | CHANGE_BODY | CHANGE_HEADERS | QUARANTINE | SET_MACROS;
 }
 
@@ -39,8 +39,9 @@ pub(crate) mod option {
     pub const NO_REPLY_TO_BODY: u32 = 0x8_0000;
     /// Header values keep the space after the colon, in both directions.
     pub const LEADING_SPACE: u32 = 0x10_0000;
-    /// All version 6 flags. Besides those above, they cover the "skip" reply, and unknown commands
-    /// and rejected recipients, which are never sent here.
+    /// The protocol flags offered to a milter: all flags of version 6. They include flags without a
+    /// constant here, for the "skip" reply and for unknown commands and rejected recipients,
+    /// neither of which is ever sent.
     pub const OFFERED: u32 = 0x1f_ffff;
 }
 
@@ -94,7 +95,7 @@ pub(crate) enum Response {
 
 /// Removes the next packet from `input` and returns it with its size in bytes, or `None` if it is
 /// incomplete. An oversized packet is rejected before it is read.
-pub(crate) fn take(
+pub(crate) fn read_packet(
     input: &mut BytesMut,
     body_bytes_max: u64,
 ) -> Result<Option<(Response, usize)>, Error> {

@@ -7,7 +7,7 @@ use crate::types::Error;
 
 /// Parses a milter's custom reply, ensuring an enhanced code of the same class (RFC 2034 section
 /// 4). A malformed rejection still rejects.
-pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
+pub(crate) fn parse_reply(raw: &[u8]) -> Result<Reply, Error> {
     let default_reply = match raw.first() {
         Some(b'4') => Reply::filter_deferred(),
         Some(b'5') => Reply::filter_rejected(),
@@ -37,7 +37,7 @@ pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
 }
 
 /// Truncates and sanitizes a quarantine reason.
-pub(crate) fn reason(raw: &[u8]) -> String {
+pub(crate) fn sanitize_reason(raw: &[u8]) -> String {
     printable(&raw[..raw.len().min(REASON_BYTES_MAX)])
 }
 

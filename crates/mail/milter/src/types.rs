@@ -41,7 +41,7 @@ impl fmt::Display for Address {
 /// How to handle a message when a milter fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnFailure {
-    /// The client is told to try again later.
+    /// Reject the message temporarily, so that the client retries later.
     #[default]
     Defer,
     /// Continue without this milter.
@@ -106,7 +106,7 @@ pub enum Verdict {
 pub struct ChainResult {
     /// The combined verdict.
     pub verdict: Verdict,
-    /// The message, with the changes of every milter that passed it.
+    /// The message, with the changes of every milter that accepted or quarantined it.
     pub message: Message,
     /// Whether any milter changed the message.
     pub changed: bool,

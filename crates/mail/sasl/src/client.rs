@@ -5,11 +5,11 @@ use std::num::NonZeroU32;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::verifier::{mac, salted};
+use crate::verifier::{hmac_sha256, salted};
 use crate::{Mechanism, Secret, scram};
 
-/// SCRAM iterations that a server may ask for. They take about 20 ms on a thread that also delivers
-/// other tenants' mail. RFC 7677 section 4 recommends at least 4,096.
+/// Maximum number of SCRAM iterations that a server may request. That many take about 20 ms on a
+/// thread that also delivers other tenants' mail. RFC 7677 section 4 recommends at least 4,096.
 const ITERATIONS_MAX: u32 = 100_000;
 
 /// The credentials that a client logs in with.
@@ -39,7 +39,7 @@ pub enum ExchangeError {
     Malformed,
     /// The server did not prove that it knows the password, so it may be an impostor.
     #[error("the server does not prove that it knows the password")]
-    Impostor,
+    ServerNotVerified,
     /// The server requested too many SCRAM iterations.
     #[error(
         "the server asks for {0} SCRAM iterations (limit: {ITERATIONS_MAX}); lower the count on the server"
@@ -67,7 +67,7 @@ impl Credentials {
             Credentials::Password { .. } => {
                 vec![Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login]
             }
-            // Microsoft supports only XOAUTH2.
+            // Try XOAUTH2 first, because it is the only token mechanism that Microsoft supports.
             Credentials::Token { .. } => vec![Mechanism::XOAuth2, Mechanism::OAuthBearer],
         };
         usable.retain(|one| {
@@ -102,8 +102,8 @@ enum ClientState {
     },
     /// SCRAM: waiting for this server signature.
     AwaitServerFinal(String),
-    /// All credentials are sent. A rejected token is explained in a challenge, which expects an
-    /// empty response.
+    /// All credentials have been sent. If the server rejects a token, it sends the error as a
+    /// challenge, which gets an empty response.
     Sent,
     /// OAUTHBEARER: the token is sent. An error challenge expects a one-byte response (RFC 7628
     /// section 3.2.3).
@@ -179,7 +179,7 @@ impl Exchange {
             }
             ClientState::AwaitServerFinal(signature) => {
                 if bytes != format!("v={signature}").as_bytes() {
-                    return Err(ExchangeError::Impostor);
+                    return Err(ExchangeError::ServerNotVerified);
                 }
                 self.state = ClientState::ServerVerified;
                 Ok(Vec::new())
@@ -196,7 +196,7 @@ impl Exchange {
     pub fn finish(&self) -> Result<(), ExchangeError> {
         match self.state {
             ClientState::AwaitServerFirst { .. } | ClientState::AwaitServerFinal(_) => {
-                Err(ExchangeError::Impostor)
+                Err(ExchangeError::ServerNotVerified)
             }
             _ => Ok(()),
         }
@@ -227,7 +227,7 @@ impl Exchange {
         let without = format!("c=biws,r={nonce}");
         let auth_message = format!("{bare},{first},{without}");
         let proof = BASE64_STANDARD.encode(scram::proof(&salted, auth_message.as_bytes()));
-        let server_key = mac(&salted, b"Server Key");
+        let server_key = hmac_sha256(&salted, b"Server Key");
         self.state =
             ClientState::AwaitServerFinal(scram::signature(&server_key, auth_message.as_bytes()));
         Ok(format!("{without},p={proof}").into_bytes())
@@ -240,7 +240,7 @@ mod tests {
     use crate::server::{Login, Step};
     use crate::{SALT_BYTES, Verifier, server};
 
-    fn ann(password: &str) -> Credentials {
+    fn password_credentials(password: &str) -> Credentials {
         Credentials::Password {
             username: "ann,=".into(),
             password: password.into(),
@@ -253,7 +253,7 @@ mod tests {
         let mut server = server::Exchange::new(mechanism);
         let response = match initial {
             Some(initial) => initial,
-            None => client.challenge(&server.opening()).unwrap(),
+            None => client.challenge(&server.initial_challenge()).unwrap(),
         };
         let mut step = server.response(&response).unwrap();
         loop {
@@ -286,12 +286,12 @@ mod tests {
 
     #[test]
     fn client_and_server_interoperate() {
-        let of = |password| Verifier::from_password(password, [9; SALT_BYTES]);
+        let verifier_for = |password| Verifier::from_password(password, [9; SALT_BYTES]);
         // Both passwords are valid during a rotation.
-        let verifiers = [of("new"), of("old")];
+        let verifiers = [verifier_for("new"), verifier_for("old")];
         for mechanism in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
             for (password, good) in [("new", true), ("old", true), ("older", false)] {
-                let accepted = log_in(mechanism, &ann(password), &verifiers);
+                let accepted = log_in(mechanism, &password_credentials(password), &verifiers);
                 assert_eq!(accepted, good, "{mechanism} {password}");
             }
         }
@@ -312,22 +312,37 @@ mod tests {
 
     #[test]
     fn server_without_valid_proof_is_rejected() {
-        let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
+        let (mut client, _) = Exchange::new(
+            Mechanism::ScramSha256,
+            &password_credentials("pencil"),
+            "abc",
+        );
         client.challenge(b"r=abcdef,s=AAAA,i=4096").unwrap();
         assert_eq!(
             client.finish(),
-            Err(ExchangeError::Impostor),
+            Err(ExchangeError::ServerNotVerified),
             "it accepted too soon"
         );
-        assert_eq!(client.challenge(b"v=AAAA"), Err(ExchangeError::Impostor));
-        let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
+        assert_eq!(
+            client.challenge(b"v=AAAA"),
+            Err(ExchangeError::ServerNotVerified)
+        );
+        let (mut client, _) = Exchange::new(
+            Mechanism::ScramSha256,
+            &password_credentials("pencil"),
+            "abc",
+        );
         let other = client.challenge(b"r=xyzdef,s=AAAA,i=4096");
         assert_eq!(other, Err(ExchangeError::Malformed), "not our nonce");
     }
 
     #[test]
-    fn a_server_cannot_ask_for_unlimited_hashing() {
-        let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
+    fn excessive_scram_iteration_count_is_rejected() {
+        let (mut client, _) = Exchange::new(
+            Mechanism::ScramSha256,
+            &password_credentials("pencil"),
+            "abc",
+        );
         let response = client.challenge(b"r=abcdef,s=AAAA,i=100001");
         assert_eq!(response, Err(ExchangeError::TooManyIterations(100_001)));
     }
@@ -340,13 +355,21 @@ mod tests {
         };
         for (credentials, offered, chosen) in [
             (
-                &ann("p"),
+                &password_credentials("p"),
                 "LOGIN PLAIN SCRAM-SHA-256",
                 Some(Mechanism::ScramSha256),
             ),
-            (&ann("p"), "LOGIN plain XOAUTH2", Some(Mechanism::Plain)),
-            (&ann("p"), "LOGIN XOAUTH2", Some(Mechanism::Login)),
-            (&ann("p"), "XOAUTH2 CRAM-MD5", None),
+            (
+                &password_credentials("p"),
+                "LOGIN plain XOAUTH2",
+                Some(Mechanism::Plain),
+            ),
+            (
+                &password_credentials("p"),
+                "LOGIN XOAUTH2",
+                Some(Mechanism::Login),
+            ),
+            (&password_credentials("p"), "XOAUTH2 CRAM-MD5", None),
             (
                 &token,
                 "PLAIN OAUTHBEARER XOAUTH2",
@@ -379,7 +402,7 @@ mod tests {
             ("PLAIN", MechanismSelection::Only(ScramSha256), vec![]),
             (all, MechanismSelection::Only(XOAuth2), vec![]),
         ] {
-            let candidates = ann("p").candidates(offered, selection);
+            let candidates = password_credentials("p").candidates(offered, selection);
             assert_eq!(candidates, expected, "{offered}, {selection:?}");
         }
     }

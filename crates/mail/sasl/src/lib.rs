@@ -29,7 +29,7 @@ pub enum Mechanism {
     ScramSha256,
     /// Name and password (RFC 4616).
     Plain,
-    /// User name and password in two steps. Obsolete, but the only one that many old clients
+    /// User name and password in two steps. Obsolete, but the only mechanism that many old clients
     /// support.
     Login,
     /// A token in place of a password (RFC 7628).

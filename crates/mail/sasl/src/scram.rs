@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use crate::Verifier;
-use crate::verifier::{client_key, hash, mac};
+use crate::verifier::{client_key, hash, hmac_sha256};
 
 /// Splits a client-first message into its GS2 header, authorization identity and remainder. Accepts
 /// the flags `n` and `y`, but not `p=`, because channel binding is not offered.
@@ -55,18 +55,18 @@ pub(crate) fn server_first(nonce: &str, verifier: &Verifier) -> String {
 /// Computes the ClientProof from the salted password and the AuthMessage.
 pub(crate) fn proof(salted: &[u8; 32], auth_message: &[u8]) -> [u8; 32] {
     let key = client_key(salted);
-    xor(key, mac(&hash(&key), auth_message))
+    xor(key, hmac_sha256(&hash(&key), auth_message))
 }
 
 /// Returns whether a ClientProof matches the verifier.
 pub(crate) fn verify_proof(verifier: &Verifier, auth_message: &[u8], proof: &[u8; 32]) -> bool {
-    let key = xor(*proof, mac(&verifier.stored_key, auth_message));
+    let key = xor(*proof, hmac_sha256(&verifier.stored_key, auth_message));
     constant_time::verify_slices_are_equal(&hash(&key), &verifier.stored_key).is_ok()
 }
 
 /// Computes the ServerSignature, which proves to the client that the server knows the password.
 pub(crate) fn signature(server_key: &[u8; 32], auth_message: &[u8]) -> String {
-    BASE64_STANDARD.encode(mac(server_key, auth_message))
+    BASE64_STANDARD.encode(hmac_sha256(server_key, auth_message))
 }
 
 fn xor(mut a: [u8; 32], b: [u8; 32]) -> [u8; 32] {

@@ -63,7 +63,8 @@ impl Login {
 pub enum Step {
     /// Send this to the client, and wait for its response.
     Challenge(Vec<u8>),
-    /// Answer with [`Exchange::verifiers`], [`Exchange::accepted`] or [`Exchange::refused`].
+    /// The caller must perform this credential lookup or check, and then call
+    /// [`Exchange::verifiers`], [`Exchange::accepted`] or [`Exchange::refused`].
     Ask(Login),
     /// The client is logged in.
     Accepted,
@@ -94,11 +95,11 @@ enum ServerState {
     /// SCRAM: waiting for the caller to supply verifiers.
     AwaitVerifiers(ClientFirst),
     /// SCRAM: the proof comes next.
-    Proving(Box<Proving>),
+    AwaitClientFinal(Box<Proving>),
     /// SCRAM: waiting for the caller's decision. Holds the server-final message to send on success.
-    Proved(String),
+    AwaitScramDecision(String),
     /// Waiting for the client to acknowledge the final challenge.
-    Ending {
+    AwaitAcknowledgement {
         accepted: bool,
     },
     Ended,
@@ -125,14 +126,14 @@ struct Proving {
 
 impl Exchange {
     /// Starts an exchange. Next, pass in the client's initial response, or send
-    /// [`Exchange::opening`] if there was none.
+    /// [`Exchange::initial_challenge`] if there was none.
     pub fn new(mechanism: Mechanism) -> Exchange {
         let state = ServerState::Initial;
         Exchange { mechanism, state }
     }
 
     /// Returns the first challenge for a client that sent no initial response.
-    pub fn opening(&self) -> Vec<u8> {
+    pub fn initial_challenge(&self) -> Vec<u8> {
         match self.mechanism {
             Mechanism::Login => b"Username:".into(),
             _ => Vec::new(),
@@ -152,7 +153,7 @@ impl Exchange {
         let state = std::mem::replace(&mut self.state, ServerState::Ended);
         let text = std::str::from_utf8(bytes).map_err(|_| Malformed)?;
         match (state, self.mechanism) {
-            (ServerState::Initial, Mechanism::Plain) => self.ask(plain(text)?),
+            (ServerState::Initial, Mechanism::Plain) => self.request_check(parse_plain(text)?),
             (ServerState::Initial, Mechanism::Login) => {
                 if text.len() > FIELD_BYTES_MAX {
                     return Err(Malformed);
@@ -160,12 +161,12 @@ impl Exchange {
                 self.state = ServerState::AwaitPassword(text.into());
                 Ok(Step::Challenge(b"Password:".into()))
             }
-            (ServerState::AwaitPassword(username), _) => self.ask(Login::Password {
+            (ServerState::AwaitPassword(username), _) => self.request_check(Login::Password {
                 username,
                 password: text.into(),
             }),
             (ServerState::Initial, Mechanism::OAuthBearer | Mechanism::XOAuth2) => {
-                self.ask(bearer(text, self.mechanism)?)
+                self.request_check(parse_bearer(text, self.mechanism)?)
             }
             (ServerState::Initial, Mechanism::ScramSha256) => {
                 let first = ClientFirst::parse(text).ok_or(Malformed)?;
@@ -173,19 +174,20 @@ impl Exchange {
                 self.state = ServerState::AwaitVerifiers(first);
                 Ok(Step::Ask(Login::Verifiers { username }))
             }
-            (ServerState::Proving(proving), _) => {
+            (ServerState::AwaitClientFinal(proving), _) => {
                 let (login, end) = proving.check(text).ok_or(Malformed)?;
-                self.state = ServerState::Proved(end);
+                self.state = ServerState::AwaitScramDecision(end);
                 Ok(Step::Ask(login))
             }
-            // Ignore the content: OAUTHBEARER sends one byte, the others none.
-            (ServerState::Ending { accepted: true }, _) => Ok(Step::Accepted),
-            (ServerState::Ending { accepted: false }, _) => Ok(Step::Refused),
+            // This response only acknowledges the final challenge, so ignore its content.
+            // OAUTHBEARER sends one byte, and the other mechanisms send none.
+            (ServerState::AwaitAcknowledgement { accepted: true }, _) => Ok(Step::Accepted),
+            (ServerState::AwaitAcknowledgement { accepted: false }, _) => Ok(Step::Refused),
             _ => Err(Malformed),
         }
     }
 
-    fn ask(&mut self, login: Login) -> Result<Step, Malformed> {
+    fn request_check(&mut self, login: Login) -> Result<Step, Malformed> {
         self.state = ServerState::AwaitDecision;
         Ok(Step::Ask(login))
     }
@@ -202,7 +204,7 @@ impl Exchange {
         verifiers.retain(|other| other.shares_salt(&one));
         let nonce = format!("{}{nonce}", first.nonce);
         let message = scram::server_first(&nonce, &one);
-        self.state = ServerState::Proving(Box::new(Proving {
+        self.state = ServerState::AwaitClientFinal(Box::new(Proving {
             username: first.username,
             header: first.header,
             auth_message_prefix: format!("{},{message},", first.bare),
@@ -216,8 +218,8 @@ impl Exchange {
     pub fn accepted(&mut self) -> Step {
         match std::mem::replace(&mut self.state, ServerState::Ended) {
             ServerState::AwaitDecision => Step::Accepted,
-            ServerState::Proved(end) if !end.is_empty() => {
-                self.state = ServerState::Ending { accepted: true };
+            ServerState::AwaitScramDecision(end) if !end.is_empty() => {
+                self.state = ServerState::AwaitAcknowledgement { accepted: true };
                 Step::Challenge(end.into())
             }
             _ => Step::Refused,
@@ -231,11 +233,11 @@ impl Exchange {
         match self.mechanism {
             // RFC 7628 section 3.2.2: send the error as a challenge, which the client acknowledges.
             Mechanism::OAuthBearer if asked => {
-                self.state = ServerState::Ending { accepted: false };
+                self.state = ServerState::AwaitAcknowledgement { accepted: false };
                 Step::Challenge(br#"{"status":"invalid_token"}"#.into())
             }
             Mechanism::XOAuth2 if asked => {
-                self.state = ServerState::Ending { accepted: false };
+                self.state = ServerState::AwaitAcknowledgement { accepted: false };
                 Step::Challenge(br#"{"status":"401","schemes":"bearer"}"#.into())
             }
             _ => Step::Refused,
@@ -245,7 +247,7 @@ impl Exchange {
 
 /// Parses a PLAIN response (RFC 4616 section 2). Impersonation is unsupported, so the authorization
 /// identity must be empty or the user's own.
-fn plain(text: &str) -> Result<Login, Malformed> {
+fn parse_plain(text: &str) -> Result<Login, Malformed> {
     let mut parts = text.split('\0');
     let parts = (parts.next(), parts.next(), parts.next(), parts.next());
     let (Some(authzid), Some(username), Some(password), None) = parts else {
@@ -264,9 +266,10 @@ fn is_own(authzid: &str, username: &str) -> bool {
     authzid.is_empty() || authzid == username
 }
 
-/// RFC 7628 section 3.1: `n,a=ann@shop.example,^Ahost=…^Aauth=Bearer …^A^A`; XOAUTH2:
+/// Parses the initial response of OAUTHBEARER (RFC 7628 section 3.1),
+/// `n,a=ann@shop.example,^Ahost=…^Aauth=Bearer …^A^A`, or of XOAUTH2,
 /// `user=ann@shop.example^Aauth=Bearer …^A^A`.
-fn bearer(text: &str, mechanism: Mechanism) -> Result<Login, Malformed> {
+fn parse_bearer(text: &str, mechanism: Mechanism) -> Result<Login, Malformed> {
     let mut fields = text.split('\x01');
     let username = match mechanism {
         Mechanism::OAuthBearer => {
@@ -315,8 +318,8 @@ impl ClientFirst {
 }
 
 impl Proving {
-    /// Checks the client-final message. Returns the question for the caller and the server-final
-    /// message.
+    /// Verifies the SCRAM client-final message. Returns the login for the caller to decide, and the
+    /// server-final message.
     fn check(self, text: &str) -> Option<(Login, String)> {
         let (without, proof) = text.rsplit_once(",p=")?;
         let mut parts = without.split(',');
@@ -359,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_and_login_bring_a_name_and_a_password() {
+    fn plain_and_login_yield_username_and_password() {
         let ann = ("ann".to_owned(), "s3cret".to_owned());
         for response in ["\0ann\0s3cret", "ann\0ann\0s3cret"] {
             let mut plain = Exchange::new(Mechanism::Plain);
@@ -367,7 +370,7 @@ mod tests {
             assert_eq!(plain.accepted(), Step::Accepted);
         }
         let mut login = Exchange::new(Mechanism::Login);
-        assert_eq!(login.opening(), b"Username:");
+        assert_eq!(login.initial_challenge(), b"Username:");
         assert_eq!(
             login.response(b"ann"),
             Ok(Step::Challenge(b"Password:".into()))
@@ -423,7 +426,7 @@ mod tests {
             iterations,
             salt: salt.into(),
             stored_key: crate::verifier::hash(&crate::verifier::client_key(&salted)),
-            server_key: crate::verifier::mac(&salted, b"Server Key"),
+            server_key: crate::verifier::hmac_sha256(&salted, b"Server Key"),
         };
         let mut exchange = Exchange::new(Mechanism::ScramSha256);
         let first = exchange.response(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
@@ -436,8 +439,8 @@ mod tests {
         };
         let both = vec![other, verifier.clone()];
         let challenge = exchange.verifiers(both, "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
-        let said = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
-        assert_eq!(challenge, Step::Challenge(said.into()));
+        let server_first = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
+        assert_eq!(challenge, Step::Challenge(server_first.into()));
         let last = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
         let proven = Login::Proven {
             username: "user".into(),

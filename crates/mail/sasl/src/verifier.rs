@@ -1,5 +1,5 @@
-//! Stored password verifiers. A verifier can check a password, but a thief can only use it for
-//! guessing.
+//! Stored SCRAM password verifiers. A verifier can check a password, but an attacker who steals one
+//! must still guess the password.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -39,7 +39,7 @@ pub enum VerifierError {
     /// The text is not a verifier; it may be a plain password.
     #[error("it is no SCRAM-SHA-256 verifier; `postroad account` makes one")]
     Malformed,
-    /// Checking it would take too much CPU.
+    /// The iteration count is so high that checking a password would take too much CPU.
     #[error("it has more than {ITERATIONS_MAX} iterations; make it again with `postroad account`")]
     TooManyIterations,
 }
@@ -53,7 +53,7 @@ impl Verifier {
             iterations,
             salt: salt.into(),
             stored_key: stored_key(&salted),
-            server_key: mac(&salted, b"Server Key"),
+            server_key: hmac_sha256(&salted, b"Server Key"),
         }
     }
 
@@ -70,11 +70,11 @@ impl Verifier {
     /// Pass the name in the form by which accounts are looked up. If two spellings shared a decoy
     /// but not an account, comparing their salts would show whether the account exists.
     pub fn decoy(username: &str, key: &[u8; 32]) -> Verifier {
-        let own = mac(key, username.as_bytes());
+        let own = hmac_sha256(key, username.as_bytes());
         Verifier {
             iterations: NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN),
             salt: own[..SALT_BYTES].into(),
-            stored_key: mac(key, &own),
+            stored_key: hmac_sha256(key, &own),
             server_key: own,
         }
     }
@@ -96,7 +96,8 @@ impl Verifier {
     }
 }
 
-/// RFC 5802 section 3: Hi, which is PBKDF2.
+/// Computes the SCRAM `SaltedPassword` with the function `Hi` of RFC 5802 section 3, which is
+/// PBKDF2.
 pub(crate) fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8; 32] {
     let mut out = [0; 32];
     let password = saslprep_or_raw(password);
@@ -110,7 +111,7 @@ pub(crate) fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8
     out
 }
 
-pub(crate) fn mac(key: &[u8], bytes: &[u8]) -> [u8; 32] {
+pub(crate) fn hmac_sha256(key: &[u8], bytes: &[u8]) -> [u8; 32] {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), bytes);
     to_array(tag.as_ref())
 }
@@ -120,7 +121,7 @@ pub(crate) fn hash(bytes: &[u8]) -> [u8; 32] {
 }
 
 pub(crate) fn client_key(salted: &[u8; 32]) -> [u8; 32] {
-    mac(salted, b"Client Key")
+    hmac_sha256(salted, b"Client Key")
 }
 
 fn stored_key(salted: &[u8; 32]) -> [u8; 32] {
@@ -212,8 +213,8 @@ mod tests {
         assert_eq!(text.parse(), Ok(verifier));
     }
 
-    /// `SELECT rolpassword` of a PostgreSQL role whose password is `pencil`, made of the salt and
-    /// keys of RFC 7677 section 3.
+    /// Parses a verifier in the format of PostgreSQL's `rolpassword` column, built from the
+    /// password `pencil` and the salt of RFC 7677 section 3.
     #[test]
     fn parses_postgresql_verifiers() {
         let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
@@ -225,7 +226,7 @@ mod tests {
         let text = format!(
             "SCRAM-SHA-256$4096:{salt}${}:{}",
             BASE64_STANDARD.encode(stored_key(&salted)),
-            BASE64_STANDARD.encode(mac(&salted, b"Server Key"))
+            BASE64_STANDARD.encode(hmac_sha256(&salted, b"Server Key"))
         );
         let verifier: Verifier = text.parse().unwrap();
         assert!(verifier.verifies("pencil"));
@@ -253,7 +254,8 @@ mod tests {
         let decoy = |name| Verifier::decoy(name, &[3; 32]);
         assert_eq!(decoy("ann"), decoy("ann"));
         assert_ne!(decoy("ann").salt, decoy("bob").salt);
-        // SASLprep drops a soft hyphen, but the lookup of accounts does not.
+        // Names that differ only by a soft hyphen must get different decoys. SASLprep drops soft
+        // hyphens, but account lookup does not.
         assert_ne!(decoy("ann").salt, decoy("an\u{ad}n").salt);
         assert_eq!(decoy("ann").iterations.get(), ITERATIONS);
         assert!(!decoy("ann").verifies(""));

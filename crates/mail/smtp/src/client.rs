@@ -36,14 +36,14 @@ use crate::line;
 
 mod auth;
 mod chunks;
-mod meaning;
+mod classify;
 mod outcome;
 mod replies;
 mod transaction;
 mod types;
 
 use auth::Login;
-pub use meaning::{FailureScope, NextHop, reason, reason_from_reply};
+pub use classify::{FailureScope, NextHop, reason, reason_from_reply};
 use transaction::ActiveTransaction;
 pub use types::{
     Answer, Config, Failure, Outcome, Output, Question, RecipientOutcome, Stage, Timeouts, Tls,
@@ -54,14 +54,14 @@ pub use types::{
 pub struct Session {
     config: Arc<Config>,
     state: ClientState,
-    /// The latest time passed in by the driver.
+    /// The latest time passed in by the caller.
     now: Instant,
     deadline: Instant,
     input: BytesMut,
     parser: ReplyParser,
     reply_lines: usize,
     /// The first non-reply line since the last complete reply.
-    noise: Option<String>,
+    non_reply_line: Option<String>,
     /// Commands that are still to be sent.
     commands: VecDeque<Step>,
     /// Steps that await a reply, in order.
@@ -75,7 +75,8 @@ pub struct Session {
     current: Option<ActiveTransaction>,
     /// Whether the next hop still has an abandoned transaction, which needs RSET.
     needs_reset: bool,
-    /// See [`Session::pipelining_failed`].
+    /// Whether pipelined commands got a timeout or a malformed line instead of their replies. See
+    /// [`Session::pipelining_failed`].
     pipelining_failed: bool,
 }
 
@@ -98,9 +99,9 @@ enum ClientState {
     Idle,
     /// Waiting for the answer to [`Question::Body`].
     Content,
-    /// Waiting for the answer to [`Question::ConfirmFinalDot`]. `output` is held back and sent with
-    /// the final dot.
-    AtDot,
+    /// Waiting for the answer to [`Question::ConfirmFinalDot`]. Buffered output is held back and
+    /// sent with the final dot.
+    AwaitingDotConfirmation,
     /// The TLS handshake is in progress, and input is ignored.
     TlsHandshake,
     /// The session has ended.
@@ -141,7 +142,7 @@ impl Session {
             input: BytesMut::new(),
             parser: ReplyParser::default(),
             reply_lines: 0,
-            noise: None,
+            non_reply_line: None,
             commands: VecDeque::new(),
             expected: VecDeque::from([Step::Greeting]),
             output: Vec::new(),
@@ -164,8 +165,8 @@ impl Session {
         }
     }
 
-    /// Feeds received bytes to the session. The driver may keep feeding while it is still writing
-    /// and cannot drain; buffering is bounded.
+    /// Feeds received bytes to the session. The caller may keep feeding while it is blocked on a
+    /// write and cannot call `drain`, because buffering is bounded.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         if matches!(self.state, ClientState::Closed | ClientState::TlsHandshake) {
@@ -186,16 +187,20 @@ impl Session {
         while self.step() {}
         self.fail_without_reply(
             report::BAD_CONNECTION,
-            format!("connection lost {}: {reason}", self.stage().during()),
+            format!("connection lost {}: {reason}", self.stage().describe()),
         );
     }
 
-    /// Delivers the driver's answer to the pending question. Ignored if it matches no pending
-    /// question.
+    /// Passes in the caller's answer to the pending `Question`. The answer is ignored if it matches
+    /// no pending question.
     pub fn answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
         // Process buffered replies first: a rejection during content ends the transfer.
-        while matches!(self.state, ClientState::Content | ClientState::AtDot) && self.step() {}
+        while matches!(
+            self.state,
+            ClientState::Content | ClientState::AwaitingDotConfirmation
+        ) && self.step()
+        {}
         match (self.state, answer) {
             (ClientState::Idle, Answer::Send(transaction)) => self.begin(*transaction),
             (ClientState::Idle, Answer::Quit) => {
@@ -204,9 +209,9 @@ impl Session {
                 self.send_commands();
             }
             (ClientState::Content, Answer::Body { bytes, last }) => self.content(bytes, last),
-            (ClientState::AtDot, Answer::Proceed) => self.final_dot(),
+            (ClientState::AwaitingDotConfirmation, Answer::Proceed) => self.send_final_dot(),
             (ClientState::TlsHandshake, Answer::Secured) => self.tls_established(),
-            (ClientState::Content | ClientState::AtDot, Answer::Abort) => {
+            (ClientState::Content | ClientState::AwaitingDotConfirmation, Answer::Abort) => {
                 self.output.clear();
                 self.fail_without_reply(
                     report::BAD_CONNECTION,
@@ -228,12 +233,13 @@ impl Session {
             self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
             self.fail_without_reply(
                 report::BAD_CONNECTION,
-                format!("timed out {}", self.stage().during()),
+                format!("timed out {}", self.stage().describe()),
             );
         }
     }
 
-    /// Returns the next action for the driver.
+    /// Returns the next action that the caller must perform, such as writing bytes or answering a
+    /// question.
     pub fn drain(&mut self) -> Output {
         loop {
             if let Some(output) = self.pending.pop_front() {
@@ -243,7 +249,7 @@ impl Session {
                 break;
             }
         }
-        if self.state != ClientState::AtDot {
+        if self.state != ClientState::AwaitingDotConfirmation {
             self.flush();
         }
         match (self.pending.pop_front(), self.state) {
@@ -294,20 +300,20 @@ impl Session {
             Ok(None) => return false,
             Ok(Some(line)) => line,
             Err(_) => {
-                self.malformed("a reply line has no end");
+                self.fail_malformed_reply("a reply line has no end");
                 return true;
             }
         };
         self.reply_lines += 1;
         if self.reply_lines > limits::REPLY_LINES_MAX {
-            self.malformed("a reply has no end");
+            self.fail_malformed_reply("a reply has no end");
             return true;
         }
         match self.parser.push(&line) {
             Ok(None) => {}
             Ok(Some(reply)) => {
                 self.reply_lines = 0;
-                self.noise = None;
+                self.non_reply_line = None;
                 self.reply(reply);
             }
             // With at most one reply outstanding, replies cannot be mismatched, so non-reply lines
@@ -317,25 +323,27 @@ impl Session {
             {
                 self.record_non_reply_line(line.trim_ascii());
             }
-            Err(error) => self.malformed(&error.to_string()),
+            Err(error) => self.fail_malformed_reply(&error.to_string()),
         }
         true
     }
 
-    /// The start of the first line since the last reply that was not SMTP, escaped. For the
-    /// administrator's log only.
-    pub fn noise(&self) -> Option<&str> {
-        self.noise.as_deref()
+    /// Returns the escaped start of the first non-SMTP line received since the last reply. Use it
+    /// only in the administrator's log.
+    pub fn non_reply_line(&self) -> Option<&str> {
+        self.non_reply_line.as_deref()
     }
 
     /// Records a non-reply line, such as a warning, banner or another protocol. Shortens the
     /// greeting timeout, because a real greeting would follow soon.
     fn record_non_reply_line(&mut self, line: &[u8]) {
-        if self.noise.is_none() && !line.is_empty() {
-            let line = String::from_utf8_lossy(&line[..line.len().min(NOISE_BYTES_SHOWN)]);
-            self.noise = Some(line.escape_debug().to_string());
+        if self.non_reply_line.is_none() && !line.is_empty() {
+            let line = String::from_utf8_lossy(&line[..line.len().min(LOGGED_LINE_BYTES_MAX)]);
+            self.non_reply_line = Some(line.escape_debug().to_string());
             if self.stage() == Stage::Greeting {
-                self.deadline = self.deadline.min(self.now + limits::NOISE_TIMEOUT);
+                self.deadline = self
+                    .deadline
+                    .min(self.now + limits::NON_SMTP_GREETING_TIMEOUT);
             }
         }
     }
@@ -345,11 +353,11 @@ impl Session {
         self.extensions.pipelining && self.current.is_some() && self.expected.len() > 1
     }
 
-    fn malformed(&mut self, what: &str) {
+    fn fail_malformed_reply(&mut self, what: &str) {
         self.pipelining_failed = self.awaits_multiple_replies();
         self.fail_without_reply(
             report::PROTOCOL,
-            format!("{what}, {}", self.stage().during()),
+            format!("{what}, {}", self.stage().describe()),
         );
     }
 
@@ -386,7 +394,8 @@ impl Session {
             Some(Step::Mail) => timeouts.mail,
             Some(Step::Rcpt(_)) => timeouts.rcpt,
             Some(Step::Data) => timeouts.data,
-            // The chunk may not have been written yet.
+            // Include the write timeout, because the chunk may not have been written to the socket
+            // yet.
             Some(Step::Chunk) => timeouts.block + timeouts.data,
             Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot) => timeouts.final_dot,
             Some(Step::Quit) => timeouts.quit,
@@ -407,7 +416,7 @@ impl Session {
             (Some(Step::Chunk), _) => Stage::Body,
             (Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot), _) => Stage::FinalDot,
             (Some(Step::Quit), _) => Stage::Quit,
-            (None, ClientState::Content | ClientState::AtDot) => Stage::Body,
+            (None, ClientState::Content | ClientState::AwaitingDotConfirmation) => Stage::Body,
             (None, _) => Stage::Idle,
         }
     }
@@ -420,7 +429,7 @@ impl Session {
         let stage = self.stage();
         // Do not quote the line: tenants see this text, and may have pointed the relay at any
         // service.
-        if self.noise.is_some() {
+        if self.non_reply_line.is_some() {
             text += "; it sent a line that is not SMTP";
         }
         self.end(Failure {
@@ -455,8 +464,8 @@ impl Session {
         self.commands.clear();
         self.expected.clear();
         self.input.clear();
-        // Drop pending questions, or the driver would answer and wait for an outcome that never
-        // comes.
+        // Drop pending questions. Otherwise the caller would answer one and wait for an outcome
+        // that never comes.
         self.pending
             .retain(|output| !matches!(output, Output::Ask(_)));
         self.state = ClientState::Closed;
@@ -471,7 +480,8 @@ impl Session {
 }
 
 /// Maximum bytes of a non-reply line that are logged.
-const NOISE_BYTES_SHOWN: usize = 80;
+const LOGGED_LINE_BYTES_MAX: usize = 80;
 
-/// Tick interval while idle. The driver decides how long to keep the connection.
+/// The wait that `drain` reports while the session is idle. The session never times out then,
+/// because the caller decides how long to keep the connection.
 const IDLE_WAIT: Duration = Duration::from_secs(300);

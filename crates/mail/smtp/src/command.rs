@@ -100,14 +100,15 @@ impl CommandError {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grammar {
     Strict,
-    /// See [`Command::parse_submitted`].
+    /// The lenient syntax for a client that is about to log in. See [`Command::parse_submitted`].
     Submitted,
-    /// See [`Command::parse_relayed`].
+    /// The most lenient syntax, for a client that may relay. See [`Command::parse_relayed`].
     Relayed,
 }
 
 impl Grammar {
-    /// Whether the address may be UTF-8 without SMTPUTF8. A domain can, as it becomes A-labels.
+    /// Returns whether `address` may contain UTF-8 without SMTPUTF8. A client that may relay can
+    /// use UTF-8 in the domain, which is converted to A-labels.
     fn allows_utf8(self, address: &str) -> bool {
         let local = address.rsplit_once('@').map(|(local, _)| local);
         self == Grammar::Relayed && local.is_some_and(str::is_ascii)

@@ -192,13 +192,13 @@ impl Default for Encoder {
 
 impl Encoder {
     /// Returns whether the next chunk needs no dot-stuffing.
-    pub fn is_plain(&self, piece: &[u8]) -> bool {
+    pub fn needs_no_stuffing(&self, piece: &[u8]) -> bool {
         !(self.line_start && piece.first() == Some(&b'.'))
             && memchr::memmem::find(piece, b"\n.").is_none()
     }
 
     /// Updates the state for a chunk that was sent unchanged.
-    pub fn pass(&mut self, piece: &[u8]) {
+    pub fn advance(&mut self, piece: &[u8]) {
         if let Some(last) = piece.last() {
             self.line_start = *last == b'\n';
             self.after_cr = *last == b'\r';
@@ -219,7 +219,7 @@ impl Encoder {
             from = at + 1;
         }
         out.extend_from_slice(&piece[from..]);
-        self.pass(piece);
+        self.advance(piece);
     }
 
     /// Ends the last line if the content did not; the final dot is not written here.
@@ -253,7 +253,7 @@ mod tests {
         Ok((content, false, rest))
     }
 
-    fn both(wire: &str) -> Result<(String, bool, usize), LineError> {
+    fn decode_at_every_chunk_size(wire: &str) -> Result<(String, bool, usize), LineError> {
         let whole = decode(wire.as_bytes(), wire.len());
         for piece in 1..wire.len() {
             assert_eq!(
@@ -267,19 +267,32 @@ mod tests {
 
     #[test]
     fn only_crlf_dot_crlf_ends_content() {
-        assert_eq!(both(".\r\n"), Ok((String::new(), true, 0)));
-        assert_eq!(both("a\r\n.\r\nQUIT\r\n"), Ok(("a\r\n".into(), true, 6)));
         assert_eq!(
-            both("..\r\n...x\r\n.y\r\n.\r\n"),
+            decode_at_every_chunk_size(".\r\n"),
+            Ok((String::new(), true, 0))
+        );
+        assert_eq!(
+            decode_at_every_chunk_size("a\r\n.\r\nQUIT\r\n"),
+            Ok(("a\r\n".into(), true, 6))
+        );
+        assert_eq!(
+            decode_at_every_chunk_size("..\r\n...x\r\n.y\r\n.\r\n"),
             Ok((".\r\n..x\r\ny\r\n".into(), true, 0))
         );
-        assert_eq!(both("a.\r\n"), Ok(("a.\r\n".into(), false, 0)));
+        assert_eq!(
+            decode_at_every_chunk_size("a.\r\n"),
+            Ok(("a.\r\n".into(), false, 0))
+        );
     }
 
     #[test]
     fn bare_cr_and_lf_give_distinct_errors() {
         for wire in ["a\n", "\n", "a\r\n.\nb", "a\r\n\n.\r\n", "a\r\n.\n"] {
-            assert_eq!(both(wire).unwrap_err(), LineError::BareLf, "{wire:?}");
+            assert_eq!(
+                decode_at_every_chunk_size(wire).unwrap_err(),
+                LineError::BareLf,
+                "{wire:?}"
+            );
         }
         for wire in [
             "a\rb\r\n.\r\n",
@@ -289,7 +302,11 @@ mod tests {
             "\r.\r\n.\r\n",
             "a\r\n.\r\r\n",
         ] {
-            assert_eq!(both(wire).unwrap_err(), LineError::BareCr, "{wire:?}");
+            assert_eq!(
+                decode_at_every_chunk_size(wire).unwrap_err(),
+                LineError::BareCr,
+                "{wire:?}"
+            );
         }
     }
 

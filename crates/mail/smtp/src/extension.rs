@@ -11,11 +11,11 @@ pub(crate) const MT_PRIORITY: &str = "MT-PRIORITY";
 /// The keyword in the reply to EHLO that offers BDAT (RFC 3030 section 2).
 pub const CHUNKING: &str = "CHUNKING";
 
-/// The reply to EHLO, without the extensions that are `withheld`. RFC 2034 section 4: no enhanced
-/// codes here.
+/// Builds the reply to EHLO, omitting the extensions in `withheld`. The reply has no enhanced
+/// status codes (RFC 2034 section 4).
 ///
-/// MT-PRIORITY is offered to a `submitter`, and wherever AUTH is offered, because clients do not
-/// repeat EHLO after a login.
+/// MT-PRIORITY is offered if `submitter` is set, and wherever AUTH is offered, because clients do
+/// not repeat EHLO after a login.
 pub(crate) fn build_ehlo_reply(
     host: &Host,
     helo: &str,
@@ -81,7 +81,7 @@ pub struct Extensions {
 }
 
 impl Extensions {
-    /// Reads a reply to EHLO; its first line is a greeting.
+    /// Parses the extensions from an EHLO reply, skipping the greeting on its first line.
     pub fn parse(reply: &Reply) -> Extensions {
         let mut found = Extensions::default();
         let mut mechanisms = Vec::new();
@@ -92,7 +92,7 @@ impl Extensions {
                 "PIPELINING" => found.pipelining = true,
                 "SIZE" => {
                     found.size = true;
-                    // RFC 1870 section 4: zero says that there is no fixed limit.
+                    // RFC 1870 section 4: a size of zero means that there is no fixed limit.
                     found.size_max = words.next().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
                 }
                 "8BITMIME" => found.eight_bit = true,

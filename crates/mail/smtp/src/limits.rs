@@ -23,10 +23,11 @@ pub const SKIPPED_LINE_BYTES_MAX: usize = 64 * 1024;
 /// is generous.
 pub const TEXT_LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum bytes of pipelined input buffered while a question is pending.
+/// Maximum bytes of pipelined input that a session buffers while it waits for a decision from its
+/// caller.
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Hard limit on buffered input in bytes. The session is closed if a driver ignores `wants_read`
+/// Hard limit on buffered input in bytes. The session is closed if the caller ignores `wants_read`
 /// and exceeds it.
 pub const INPUT_BYTES_HARD_MAX: usize = 8 * INPUT_BYTES_MAX;
 
@@ -64,8 +65,9 @@ pub const CONTENT_RATE_MIN: u64 = 512;
 /// more.
 pub const REPLY_LINE_BYTES_MAX: usize = 4096;
 
-/// Maximum bytes of replies buffered while the driver is still writing pipelined commands: 128
-/// full-length replies. Beyond this, input is parsed at once, leaving at most one line.
+/// Maximum bytes of replies that the client buffers while its caller is still writing pipelined
+/// commands: 128 full-length replies. Beyond this, input is parsed at once, leaving at most one
+/// line.
 pub const REPLY_INPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum lines per reply. An EHLO reply has one line per extension, and no server has a hundred.
@@ -73,18 +75,18 @@ pub const REPLY_LINES_MAX: usize = 128;
 
 /// Content up to this many bytes is coalesced with other output, because a copy is cheaper than a
 /// system call.
-pub const GATHERED_CONTENT_BYTES_MAX: usize = 32 * 1024;
+pub const COALESCED_CONTENT_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum bytes that the client holds back for the last BDAT chunk. Most messages fit and need no
-/// extra round trip. A socket buffer accepts this much at once, so the driver's final check is
-/// still current when the chunk is sent.
+/// extra round trip. A socket buffer accepts this much at once, so the caller's permission to
+/// complete the message is still current when the chunk is sent.
 pub const LAST_CHUNK_BYTES_MAX: usize = 64 * 1024;
 
 /// Client timeout for the greeting (RFC 5321 4.5.3.2.1).
 pub const GREETING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Client timeout for the greeting after a non-reply line. The peer may speak another protocol and
 /// be waiting for input.
-pub const NOISE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const NON_SMTP_GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Client timeout for the reply to EHLO, HELO and RSET. The RFC specifies none, so it matches MAIL.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Client timeout for the reply to MAIL (RFC 5321 4.5.3.2.2).

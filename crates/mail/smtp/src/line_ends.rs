@@ -100,7 +100,7 @@ impl LineEndingNormalizer {
             self.extend_line(text);
             let crlf = line.len() == text.len() + 1;
             let refused = self.line == Line::Dot && (self.after_lf || !crlf) && !self.for_bdat;
-            put(text, &mut out);
+            append_replacing_crs(text, &mut out);
             out.extend_from_slice(if refused { b"\n" } else { b"\r\n" });
             (self.line, self.after_lf) = (Line::Empty, line.len() == text.len());
             rest = &rest[lf + 1..];
@@ -108,7 +108,7 @@ impl LineEndingNormalizer {
         let text = &rest[..rest.len() - trailing_crs(rest)];
         self.pending_crs = trailing_crs(rest).min(2);
         self.extend_line(text);
-        put(text, &mut out);
+        append_replacing_crs(text, &mut out);
         out
     }
 
@@ -128,7 +128,7 @@ fn trailing_crs(line: &[u8]) -> usize {
 
 /// Appends `text`, replacing each run of CRs with one space. A CR within a line could enable
 /// smuggling (RFC 5321 section 2.3.8).
-fn put(text: &[u8], out: &mut Vec<u8>) {
+fn append_replacing_crs(text: &[u8], out: &mut Vec<u8>) {
     if memchr(b'\r', text).is_none() {
         return out.extend_from_slice(text);
     }
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn only_a_dot_between_two_crlf_ends_a_message() {
         assert_eq!(run("a\n\r\n.\r\nQUIT\n"), "a\r\n\r\n.\r\nQUIT\r\n");
-        // Each keeps a bare LF, which the session rejects.
+        // A lone dot next to a nonstandard line ending keeps a bare LF, which the session rejects.
         for smuggled in ["a\n.\n", "a\r\n.\n", "a\n.\r\n", "a\r\n.\r\r\n", ".\n"] {
             let taken = run(smuggled);
             assert!(taken.ends_with(".\n"), "{smuggled:?}: {taken:?}");

@@ -53,7 +53,7 @@ pub use types::{Answer, AuthOffer, Commit, Config, MailCommand, Output, Question
 pub struct Session {
     config: Arc<Config>,
     state: ServerState,
-    /// The latest time passed in by the driver.
+    /// The latest time passed in by the caller.
     now: Instant,
     /// When the wait for the next command began.
     waiting_since: Instant,
@@ -69,19 +69,20 @@ pub struct Session {
     /// The message being received, while waiting for its next BDAT chunk.
     between_chunks: Option<Box<Content>>,
     counts: Counts,
-    /// Rejections that the driver has not yet collected for its log.
+    /// Rejections that the caller has not yet collected for its log.
     refused: Vec<Rejection>,
     /// The connection is secured by TLS.
     tls: bool,
     /// The client has logged in.
     authenticated: bool,
     shutting_down: bool,
-    /// See [`Session::expect_login`]; [`Session::trust`] sets it too.
+    /// Whether line endings and HELO are parsed leniently. Set by [`Session::expect_login`] and
+    /// [`Session::trust`].
     lenient: bool,
-    /// See [`Session::trust`].
+    /// Whether the client may relay without logging in. Set by [`Session::trust`].
     trusted: bool,
     /// Line ending normalizer, present if the client is trusted, has logged in, or is expected to.
-    submitter: Option<LineEndingNormalizer>,
+    normalizer: Option<LineEndingNormalizer>,
 }
 
 /// Omits input and replies, which may contain a password.
@@ -95,13 +96,13 @@ impl fmt::Debug for Session {
 
 #[derive(Debug)]
 enum ServerState {
-    /// Waiting for the driver to accept or reject the connection.
+    /// Waiting for the caller to accept or reject the connection.
     Connecting,
     /// The greeting was a rejection, so only QUIT is allowed (RFC 5321 3.1).
     Rejected,
     /// Waiting for a command.
     Command,
-    /// Waiting for the driver's decision on a command.
+    /// Waiting for the caller's decision on a command.
     AwaitingDecision(PendingCommand),
     /// Waiting for the client's response to a SASL challenge.
     LoggingIn(Box<Login>),
@@ -110,7 +111,7 @@ enum ServerState {
     /// The message is being committed.
     Committing,
     /// The TLS handshake is in progress, and input is ignored.
-    Securing,
+    TlsHandshake,
     /// The session has ended.
     Closed,
 }
@@ -134,7 +135,7 @@ struct Hello {
 struct Counts {
     errors: u32,
     idle_commands: u32,
-    /// RCPT commands of this transaction that named an accepted recipient again.
+    /// Number of RCPT commands in this transaction that repeated an already accepted recipient.
     repeated_recipients: usize,
     transactions: u64,
 }
@@ -161,7 +162,7 @@ impl Session {
             shutting_down: false,
             lenient: false,
             trusted: false,
-            submitter: None,
+            normalizer: None,
         }
     }
 
@@ -193,20 +194,20 @@ impl Session {
     }
 
     fn enable_line_normalization(&mut self) {
-        self.submitter.get_or_insert_default();
+        self.normalizer.get_or_insert_default();
     }
 
     /// Whether the client is trusted, has logged in, or is expected to.
     pub fn is_trusted(&self) -> bool {
-        self.submitter.is_some()
+        self.normalizer.is_some()
     }
 
     /// Feeds received bytes to the session.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         match &mut self.state {
-            ServerState::Closed | ServerState::Securing => return,
-            ServerState::Content(content) => content.heard(now),
+            ServerState::Closed | ServerState::TlsHandshake => return,
+            ServerState::Content(content) => content.record_input(now),
             _ => {}
         }
         line::append(&mut self.input, bytes);
@@ -215,7 +216,8 @@ impl Session {
         }
     }
 
-    /// Delivers the driver's answer to the pending question. Ignored if no question is pending.
+    /// Passes in the caller's answer to the pending `Question`. The answer is ignored if no
+    /// question is pending.
     pub fn answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
         if answer == Answer::ShuttingDown {
@@ -228,7 +230,7 @@ impl Session {
         if answer == Answer::CloseSilently {
             self.replies.clear();
             if let ServerState::Committing = self.state {
-                // The commit's outcome is unknown, so do not tell the driver to discard the
+                // The commit's outcome is unknown, so do not tell the caller to discard the
                 // message.
                 self.envelope = None;
             }
@@ -239,7 +241,7 @@ impl Session {
             ServerState::Connecting => self.greet(answer),
             ServerState::AwaitingDecision(command) => self.handle_decision(command, answer),
             ServerState::Committing => self.commit_answered(answer),
-            ServerState::Securing => self.secured(answer),
+            ServerState::TlsHandshake => self.secured(answer),
             other => self.state = other,
         }
     }
@@ -266,7 +268,8 @@ impl Session {
         }
     }
 
-    /// Returns the next action for the driver.
+    /// Returns the next action that the caller must perform, such as writing bytes or answering a
+    /// question.
     pub fn drain(&mut self) -> Output {
         loop {
             if let Some(output) = self.pending.pop_front() {
@@ -286,18 +289,18 @@ impl Session {
         }
     }
 
-    /// Whether the driver should read from the connection now.
+    /// Returns whether the caller should read from the connection now.
     pub fn wants_read(&self) -> bool {
         match self.state {
             ServerState::Command
             | ServerState::Rejected
             | ServerState::LoggingIn(_)
             | ServerState::Content(_) => true,
-            // One byte is enough to detect an early talker.
+            // One byte is enough to detect a client that sends before the greeting.
             ServerState::Connecting => self.config.refuse_early_talkers && self.input.is_empty(),
             ServerState::AwaitingDecision(_)
             | ServerState::Committing
-            | ServerState::Securing
+            | ServerState::TlsHandshake
             | ServerState::Closed => false,
         }
     }
@@ -307,7 +310,7 @@ impl Session {
         self.hello.as_ref().map(|hello| hello.name.as_str())
     }
 
-    /// The protocol for the `Received` field of the present transaction.
+    /// Returns the protocol to name in the `Received` field of the current transaction.
     pub fn protocol(&self) -> Protocol {
         Protocol {
             extended: self.hello.as_ref().is_some_and(|hello| hello.extended),
@@ -326,7 +329,7 @@ impl Session {
             ServerState::Connecting
                 | ServerState::AwaitingDecision(_)
                 | ServerState::Committing
-                | ServerState::Securing
+                | ServerState::TlsHandshake
         )
     }
 
@@ -361,7 +364,7 @@ impl Session {
             return true;
         }
         let max = self.line_bytes_max();
-        let taken = match &mut self.submitter {
+        let taken = match &mut self.normalizer {
             Some(ends) => ends.take_line(&mut self.input, max),
             None => line::take(&mut self.input, max),
         };
@@ -384,7 +387,7 @@ impl Session {
                 if let ServerState::LoggingIn(_) = self.state {
                     self.state = ServerState::Command;
                 }
-                self.skip = Some(LineSkipper::new(self.submitter.is_some()));
+                self.skip = Some(LineSkipper::new(self.normalizer.is_some()));
             }
             Err(LineError::BareCr | LineError::BareLf) => {
                 self.refuse_and_close(Reply::bare_line_ending())
@@ -417,7 +420,7 @@ impl Session {
         reply.write_to(&mut self.replies);
     }
 
-    /// Sends a rejection decided by the session itself, and records it for the driver's log.
+    /// Sends a rejection decided by the session itself, and records it for the caller's log.
     fn refuse(&mut self, reply: Reply) {
         self.record_rejection(&reply);
         self.send_rejection(reply);
@@ -485,11 +488,13 @@ impl Session {
                 let silent = self.waiting_since + self.config.timeout;
                 self.next_chunk_due().map_or(silent, |due| due.min(silent))
             }
-            // The driver times out its own decisions; this only prevents busy-looping.
-            _ => self.now + QUESTION_WAIT,
+            // The caller applies its own timeouts to its decisions. This deadline only prevents
+            // busy-looping.
+            _ => self.now + PENDING_ANSWER_WAIT,
         }
     }
 }
 
-/// Tick interval while a question is pending. No deadline expires in that state.
-const QUESTION_WAIT: Duration = Duration::from_secs(60);
+/// The wait that `drain` reports while the session awaits an answer from its caller. The session
+/// never times out in that state.
+const PENDING_ANSWER_WAIT: Duration = Duration::from_secs(60);

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use crate::sts::{Mode, Policy, Record};
 
-/// Minimum lifetime of a policy regardless of `max_age`, so that not every message causes a fetch.
+/// Minimum lifetime of a cached MTA-STS policy in milliseconds, regardless of `max_age`, so that
+/// not every message causes a fetch.
 pub const LIFETIME_MS_MIN: u64 = 60_000;
-/// A policy is fetched again after a day, or after half its lifetime if that comes first (RFC 8461
-/// section 3.3).
+/// Age in milliseconds (one day) at which an MTA-STS policy is fetched again, unless half its
+/// lifetime passes first (RFC 8461 section 3.3).
 pub const REFRESH_AFTER_MS: u64 = 24 * 3_600_000;
-/// After a failed fetch, the same id is not tried again for five minutes (RFC 8461 section 3.3).
+/// Backoff in milliseconds (five minutes) before a failed fetch is retried for the same policy ID
+/// (RFC 8461 section 3.3).
 pub const BACK_OFF_MS: u64 = 5 * 60_000;
 
 /// A fetched MTA-STS policy with its ID and fetch time.
@@ -18,7 +20,7 @@ pub const BACK_OFF_MS: u64 = 5 * 60_000;
 pub struct FetchedPolicy {
     /// The ID from the TXT record.
     pub id: String,
-    /// When the policy was fetched.
+    /// When the policy was fetched, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The policy that the host served.
     pub policy: Arc<Policy>,
@@ -40,7 +42,8 @@ impl FetchedPolicy {
         format!("{} {}\n{}", self.id, self.at_ms, self.policy)
     }
 
-    /// The reverse of [`FetchedPolicy::encode`].
+    /// Parses a stored policy written by [`FetchedPolicy::encode`]. Returns `None` if it is
+    /// malformed.
     pub fn decode(stored: &[u8]) -> Option<FetchedPolicy> {
         let (head, policy) = std::str::from_utf8(stored).ok()?.split_once('\n')?;
         let mut words = head.split(' ');
@@ -59,7 +62,7 @@ pub struct DueFetch {
     pub id: String,
     /// Whether the policy is new or changed, so that mail waits for the fetch. Otherwise this is
     /// only a refresh.
-    pub is_news: bool,
+    pub is_new_or_changed: bool,
 }
 
 /// The MTA-STS cache entry of one domain.
@@ -86,12 +89,14 @@ impl PolicyCacheEntry {
             (Some(record), _) if current.is_none_or(|one| one.id != record.id) => {
                 (&record.id, true)
             }
-            // This is how a domain opts out (RFC 8461 section 8.3).
+            // A policy with mode `none` and no TXT record is how a domain opts out, so do not
+            // refresh it (RFC 8461 section 8.3).
             (None, Some(current)) if current.policy.mode == Mode::None => return None,
             // Refresh even without a record, which an attacker may suppress until the policy
             // expires (RFC 8461 section 10.2).
             (_, Some(current)) => {
-                // A policy that a wrong clock dated in the future is refreshed too.
+                // Use the absolute difference, so that a policy dated in the future by a wrong
+                // clock is refreshed too.
                 let age = now_ms.abs_diff(current.at_ms);
                 let is_old = age >= REFRESH_AFTER_MS.min(current.lifetime_ms() / 2);
                 (is_old.then_some(&current.id)?, false)
@@ -104,7 +109,7 @@ impl PolicyCacheEntry {
         let id = id.clone();
         (!self.failed.as_ref().is_some_and(backs_off)).then_some(DueFetch {
             id,
-            is_news: is_new_policy,
+            is_new_or_changed: is_new_policy,
         })
     }
 
@@ -122,7 +127,7 @@ impl PolicyCacheEntry {
     }
 
     /// Records a failed fetch for `id`.
-    pub fn fail(&mut self, id: String, now_ms: u64) {
+    pub fn record_failure(&mut self, id: String, now_ms: u64) {
         self.failed = Some((id, now_ms));
     }
 }

@@ -10,7 +10,7 @@ use crate::sts::matches;
 /// Maximum issuer certificates matched against the records. Real chains have up to four.
 const ISSUERS_MAX: usize = 16;
 
-// The values of a record's fields (RFC 6698 section 2.1).
+// Values of the usage, selector and matching type fields of a TLSA record (RFC 6698 section 2.1).
 const DANE_TA: u8 = 2;
 const DANE_EE: u8 = 3;
 const WHOLE_CERTIFICATE: u8 = 0;
@@ -24,7 +24,8 @@ const SHA2_512: u8 = 2;
 pub struct Tlsa {
     /// Certificate usage: 2 matches an issuer (DANE-TA), 3 the host's own certificate (DANE-EE).
     pub usage: u8,
-    /// 0: the whole certificate. 1: its public key.
+    /// The part of the certificate that is matched: 0 for the whole certificate, 1 for its public
+    /// key.
     pub selector: u8,
     /// Matching type: 0 for an exact match, 1 for SHA-256, 2 for SHA-512.
     pub matching: u8,
@@ -33,8 +34,9 @@ pub struct Tlsa {
 }
 
 impl Tlsa {
-    /// The usages 0 and 1 need a list of CAs on which all mail servers agree, and there is no such
-    /// list (RFC 7672 section 3.1.3).
+    /// Returns whether the record is well-formed and usable for SMTP. Usages 0 and 1 are not,
+    /// because they need a list of CAs on which all mail servers agree, and no such list exists
+    /// (RFC 7672 section 3.1.3).
     fn is_usable(&self) -> bool {
         let is_well_formed = match self.matching {
             EXACT => !self.data.is_empty(),
@@ -67,7 +69,7 @@ pub struct Dane {
     /// The recipient domain, set only if certificate names are checked. Otherwise domains that
     /// share a host compare equal.
     domain: Option<String>,
-    /// Sorted, never empty.
+    /// The usable TLSA records, sorted. Never empty.
     records: Vec<Tlsa>,
 }
 
@@ -98,7 +100,8 @@ impl Dane {
     /// `domain`. Returns `None` if no record is usable.
     pub fn new(base: &str, domain: &str, mut records: Vec<Tlsa>) -> Option<Dane> {
         records.retain(Tlsa::is_usable);
-        // Of each usage and selector only the strongest digest counts (RFC 7671 section 9).
+        // For each combination of usage and selector, keep only the strongest digest (RFC 7671
+        // section 9).
         let mut strong: Vec<(u8, u8)> = records
             .iter()
             .filter(|one| one.matching == SHA2_512)
@@ -122,8 +125,8 @@ impl Dane {
         &self.base
     }
 
-    /// Checks a host's certificate `end_entity` and the intermediates `intermediates`. The
-    /// handshake must still prove possession of the key.
+    /// Checks a host's certificate chain against the TLSA records. The TLS handshake must still
+    /// prove possession of the key.
     ///
     /// # Errors
     /// Fails if the certificates do not match the records.
@@ -168,8 +171,8 @@ impl Dane {
                 None,
             )
             .map_err(broken)?;
-        // The base domain or the recipients' domain (RFC 7672 section 3.2.2), with wildcards as in
-        // section 3.2.3.
+        // The certificate must be valid for the TLSA base domain or the recipient domain (RFC 7672
+        // section 3.2.2), with wildcards as in section 3.2.3.
         let is_for = |host: &String| certificate.names.iter().any(|name| matches(name, host));
         match is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
             true => Ok(()),

@@ -5,12 +5,12 @@
 //! sts.rs     the TXT record, the policy, and its patterns
 //! cache.rs   how long a policy holds, and when it is fetched again
 //! dane.rs    TLSA records, and whether a chain of certificates matches them
-//! demand.rs  what follows from both for one host
+//! requirement.rs  what follows from both for one host
 //! ```
 
 pub mod cache;
 pub mod dane;
-mod demand;
+mod requirement;
 pub mod sts;
 
-pub use demand::{TlsRequirement, TlsaStatus};
+pub use requirement::{TlsRequirement, TlsaStatus};

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-/// Where the policy host serves the policy.
+/// The HTTPS path at which a domain's policy host serves its MTA-STS policy.
 pub const POLICY_PATH: &str = "/.well-known/mta-sts.txt";
 /// Maximum size of a policy in bytes, as RFC 8461 section 3.3 suggests.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;
@@ -13,7 +13,7 @@ const MAX_AGE_SECONDS_MAX: u64 = 31_557_600;
 const ID_CHARS_MAX: usize = 32;
 const VERSION: &str = "STSv1";
 
-/// The name of a domain's TXT record.
+/// Returns the DNS name of a domain's MTA-STS TXT record.
 pub fn record_name(domain: &str) -> String {
     format!("_mta-sts.{domain}")
 }
@@ -111,11 +111,11 @@ pub struct Policy {
 pub struct PolicyError(&'static str);
 
 impl Policy {
-    /// Parses a policy. Lines end in CRLF or LF. Unknown lines are ignored, and of a repeated field
-    /// other than `mx` the first counts.
+    /// Parses an MTA-STS policy. Lines end in CRLF or LF, and unknown lines are ignored. If a field
+    /// other than `mx` repeats, its first value is used.
     ///
     /// # Errors
-    /// A required field is missing or not valid.
+    /// Fails if a required field is missing or invalid.
     pub fn parse(text: &[u8]) -> Result<Policy, PolicyError> {
         let text = String::from_utf8_lossy(text);
         // Tolerate a byte order mark, which editors add.
@@ -151,7 +151,7 @@ impl Policy {
         Ok(Policy { mode, mx, max_age })
     }
 
-    /// Whether one of its patterns matches the host.
+    /// Returns whether any `mx` pattern of the policy matches `mx_host`.
     pub fn allows(&self, mx_host: &str) -> bool {
         self.mx.iter().any(|pattern| matches(pattern, mx_host))
     }
@@ -180,7 +180,8 @@ fn is_pattern(pattern: &str) -> bool {
 /// section 4.1).
 pub fn matches(pattern: &str, mx_host: &str) -> bool {
     let host = mx_host.trim_end_matches('.');
-    // A backslash escapes a dot within a label, so the text would not show where the labels end.
+    // Never match a name with a backslash. It can escape a dot within a label, so splitting at dots
+    // would find the wrong labels.
     if host.contains('\\') {
         return false;
     }

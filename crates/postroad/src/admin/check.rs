@@ -2,20 +2,20 @@
 
 mod filters;
 mod logins;
-mod meaning;
-pub(super) mod reach;
+pub(super) mod restrictions;
 pub(super) mod sinks;
+mod summary;
 
 use std::path::Path;
 
 use resource::dkim::PublicKey;
-use resource::{Catalog, Compiled, HostnameCandidates, KeyFile};
+use resource::{Catalog, CompiledResources, HostnameCandidates, KeyFile};
 
 use super::key_files;
 use super::print_json;
-use super::table::plain;
+use super::table::sanitize;
 use crate::failure::Failure;
-use crate::secret_files::Secrets;
+use crate::secret_files::SecretReader;
 use crate::settings::{Check, Output};
 
 /// Compiles the directory and prints a summary with warnings.
@@ -24,19 +24,19 @@ pub fn run(settings: Check) -> Result<(), Failure> {
         crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
     // The salt is irrelevant, because no logins are verified here.
     notes.extend(
-        Secrets::new(&settings.files, b"")
+        SecretReader::new(&settings.files, b"")
             .read(&mut compiled)
             .faults,
     );
     let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
-        Output::Json => print_json(&meaning::json(&compiled, &signing, &warnings)),
+        Output::Json => print_json(&summary::json(&compiled, &signing, &warnings)),
         Output::Table => {
-            for line in meaning::lines(&compiled, &signing) {
-                println!("{}", plain(&line));
+            for line in summary::lines(&compiled, &signing) {
+                println!("{}", sanitize(&line));
             }
             for warning in warnings {
-                println!("warning: {}", plain(&warning));
+                println!("warning: {}", sanitize(&warning));
             }
         }
     }
@@ -52,7 +52,7 @@ struct SigningKeyInfo<'a> {
 /// Returns the signing keys, and warnings about settings that are valid but probably unintended.
 fn collect_keys_and_warnings<'a>(
     dir: &Path,
-    compiled: &'a Compiled,
+    compiled: &'a CompiledResources,
     notes: Vec<String>,
 ) -> (Vec<SigningKeyInfo<'a>>, Vec<String>) {
     let mut warnings = notes;
@@ -82,8 +82,8 @@ fn collect_keys_and_warnings<'a>(
     (signing, warnings)
 }
 
-/// Returns warnings for configured host names that are ignored because they are not publicly
-/// resolvable.
+/// Returns warnings for configured host names that are ignored because they are not public, fully
+/// qualified names.
 fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
     let cluster = HostnameCandidates {
         cluster: catalog.hostname(),
@@ -106,7 +106,7 @@ fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
         let text = format!(
             "{field}: other servers cannot know the name {name}, so it does not count; write one like mail.example.org"
         );
-        (!names.decide().qualified).then_some(text)
+        (!names.select().qualified).then_some(text)
     };
     declared.into_iter().filter_map(unknown).collect()
 }
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(edge.postmaster.as_deref(), Some("postmaster@example.com"));
         // The postmaster's domain accepts mail from anyone.
         assert!(catalog.inbound("example.com").is_some());
-        let nothing = Compiled::default();
+        let nothing = CompiledResources::default();
         assert_eq!(
             collect_keys_and_warnings(&example, &nothing, vec![])
                 .1
@@ -179,12 +179,12 @@ mod tests {
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, "no key").unwrap();
         assert!(warnings_for().contains("private.key"), "{}", warnings_for());
-        // The key and the record of RFC 8463 appendix A.2.
+        // The test key and DNS record come from RFC 8463 appendix A.2.
         let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
         std::fs::write(&file, key).unwrap();
         let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
         let (signing, _) = collect_keys_and_warnings(dir.path(), &compiled, notes);
-        let lines = meaning::lines(&compiled, &signing).join("\n");
+        let lines = summary::lines(&compiled, &signing).join("\n");
         let record = "s1._domainkey.a.example must be: v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert!(lines.contains(record), "{lines}");
     }

@@ -8,12 +8,12 @@ use rpc::QueueClient;
 use rpc::client::{ConfigView, PutChange, PutError};
 use serde_json::{Value, json};
 
-use super::table::{plain, table};
+use super::table::{sanitize, table};
 use super::{connect, print_json, prune, removal, sealed};
 use crate::failure::Failure;
 use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, Prune};
 
-/// Interval between polls for the nodes' acknowledgements.
+/// Interval between polls for the nodes' acknowledgements of a config revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `postroad apply`.
@@ -49,7 +49,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         let known = view.check_setting(&highest.field, highest.feature_level);
         known.map_err(Failure::failed)?;
     }
-    let secrets = sealed::secrets(&client, &settings, &mut compiled).await?;
+    let secrets = sealed::seal_secrets(&client, &settings, &mut compiled).await?;
     let all = compiled
         .documents
         .iter()
@@ -59,7 +59,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     let count = upserts.len();
     let revision = match settings.prune {
         Some(Prune::Complete) => {
-            let gone = prune::gone(&client, &settings.writer, &upserts).await?;
+            let gone = prune::removed_keys(&client, &settings.writer, &upserts).await?;
             removal::confirm(&gone, &upserts, settings.yes)?;
             prune::put(&client, &settings.writer, upserts).await?
         }
@@ -69,16 +69,16 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
                 ..PutChange::default()
             };
             let put = client.config().put(&settings.writer, None, change).await;
-            put.map_err(failure)?
+            put.map_err(put_error_to_failure)?
         }
     };
     let began = Instant::now();
     let mut view = wait_for_revision(&client, revision, Duration::from_secs(settings.wait)).await?;
-    let took = began.elapsed();
+    let elapsed = began.elapsed();
     warn_about_local_config(&view);
     if settings.output == Output::Json {
         print_json(
-            &json!({ "revision": revision, "documents": count, "waited_ms": took.as_millis() as u64,
+            &json!({ "revision": revision, "documents": count, "waited_ms": elapsed.as_millis() as u64,
                             "nodes": nodes_json(&view, revision) }),
         );
     } else {
@@ -90,16 +90,16 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     // Errors in a node's own directory are unrelated to the applied config.
     for node in &mut view.nodes {
         for rejected in node.rejected.iter().filter(|one| is_directory(one)) {
-            eprintln!("postroad: warning: {}", rejection(node, rejected));
+            eprintln!("postroad: warning: {}", describe_rejection(node, rejected));
         }
         node.rejected.retain(|one| !is_directory(one));
     }
     check_acknowledged(&view, revision)?;
     if settings.output == Output::Table {
-        let took = took.as_millis();
+        let elapsed = elapsed.as_millis();
         match view.nodes.iter().any(uses_queue_config) {
             true => println!(
-                "in effect at {} within {took} ms",
+                "in effect at {} within {elapsed} ms",
                 format_node_counts(&view)
             ),
             false => println!("in effect nowhere: no node that runs goes by what is applied"),
@@ -150,10 +150,14 @@ fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
         if node.acknowledged < revision {
             faults.push(format!(
                 "{} has not acknowledged revision {revision} yet",
-                title(node)
+                node_label(node)
             ));
         }
-        faults.extend(node.rejected.iter().map(|one| rejection(node, one)));
+        faults.extend(
+            node.rejected
+                .iter()
+                .map(|one| describe_rejection(node, one)),
+        );
     }
     match faults.is_empty() {
         true => Ok(()),
@@ -166,10 +170,10 @@ fn is_directory(rejected: &RejectedDocument) -> bool {
     rejected.key.starts_with('/')
 }
 
-/// One line that names the node, what it rejected, and why.
-pub(super) fn rejection(node: &ConfigNode, rejected: &RejectedDocument) -> String {
-    let (key, text) = (plain(&rejected.key), plain(&rejected.text));
-    format!("{} cannot use {key}: {text}", title(node))
+/// Formats one line with the node's name, the config document it rejected, and the reason.
+pub(super) fn describe_rejection(node: &ConfigNode, rejected: &RejectedDocument) -> String {
+    let (key, text) = (sanitize(&rejected.key), sanitize(&rejected.text));
+    format!("{} cannot use {key}: {text}", node_label(node))
 }
 
 /// Warns about nodes that read their own directory and ignore the config stored in the queue.
@@ -177,17 +181,17 @@ pub(super) fn warn_about_local_config(view: &ConfigView) {
     for node in view.nodes.iter().filter(|node| !node.files.is_empty()) {
         eprintln!(
             "postroad: warning: {} reads {} (-f) and ignores what is applied: change that directory, or start the node without -f",
-            title(node),
-            plain(&node.files)
+            node_label(node),
+            sanitize(&node.files)
         );
     }
 }
 
-fn title(node: &ConfigNode) -> String {
-    format!("{} node {}", node.role, plain(&node.name))
+fn node_label(node: &ConfigNode) -> String {
+    format!("{} node {}", node.role, sanitize(&node.name))
 }
 
-pub(super) fn failure(error: PutError) -> Failure {
+pub(super) fn put_error_to_failure(error: PutError) -> Failure {
     match error {
         PutError::Call(error) => error.into(),
         other => Failure::failed(other),
@@ -243,7 +247,7 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
             .iter()
             .map(|w| {
                 vec![
-                    plain(&w.name),
+                    sanitize(&w.name),
                     w.documents.to_string(),
                     w.revision.to_string(),
                 ]
@@ -262,8 +266,8 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
 
 fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     let state = match (node.acknowledged, node.rejected.len()) {
-        (_, 0) if !uses_queue_config(node) => format!("reads {} (-f)", plain(&node.files)),
-        _ if !uses_queue_config(node) => format!("reads {} (-f); rejected", plain(&node.files)),
+        (_, 0) if !uses_queue_config(node) => format!("reads {} (-f)", sanitize(&node.files)),
+        _ if !uses_queue_config(node) => format!("reads {} (-f); rejected", sanitize(&node.files)),
         (0, _) if revision > 0 => "nothing acknowledged yet".to_owned(),
         (old, _) if old < revision => "behind".to_owned(),
         (_, 0) => "has all".to_owned(),
@@ -271,7 +275,7 @@ fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     };
     vec![
         node.role.clone(),
-        plain(&node.name),
+        sanitize(&node.name),
         node.acknowledged.to_string(),
         state,
     ]

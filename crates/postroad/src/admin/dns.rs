@@ -41,13 +41,13 @@ struct Metadata {
 /// # Errors
 /// Exit code 3 if kubectl fails, 1 if there is no such RelayDomain.
 pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
-    let place = match &settings.namespace {
+    let namespace_args = match &settings.namespace {
         Some(namespace) => vec!["--namespace", namespace],
         None => vec!["--all-namespaces"],
     };
     let output = tokio::process::Command::new("kubectl")
         .args(["get", "relaydomains.postroad.dev", "--output=json"])
-        .args(place)
+        .args(namespace_args)
         .args(super::kubectl::flags())
         .stdin(Stdio::null())
         .output()
@@ -55,7 +55,7 @@ pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
         .map_err(|error| {
             Failure::Unreachable(format!("cannot start kubectl: {error}; it must be in PATH"))
         })?;
-    let items = read(&output, settings.namespace.is_none())?;
+    let items = parse_kubectl_output(&output, settings.namespace.is_none())?;
     let domain = settings.domain.trim_end_matches('.').to_ascii_lowercase();
     let own: Vec<&Item> = items
         .iter()
@@ -75,7 +75,7 @@ pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read(output: &Output, all_namespaces: bool) -> Result<Vec<Item>, Failure> {
+fn parse_kubectl_output(output: &Output, all_namespaces: bool) -> Result<Vec<Item>, Failure> {
     if !output.status.success() {
         let hint = match all_namespaces {
             true => "; who may not look into all namespaces names one with --namespace",
@@ -113,7 +113,7 @@ fn json(item: &Item) -> Result<String, Failure> {
             split: record
                 .values
                 .iter()
-                .map(|value| dkim::split(value))
+                .map(|value| dkim::format_zone_txt(value))
                 .collect(),
         })
         .collect();
@@ -146,7 +146,7 @@ fn text(item: &Item) -> String {
                 "  zone file:   {}. {} {}\n",
                 record.name,
                 record.type_,
-                dkim::split(value)
+                dkim::format_zone_txt(value)
             );
         }
         let others = record
@@ -154,7 +154,7 @@ fn text(item: &Item) -> String {
             .iter()
             .filter(|found| !record.values.contains(found));
         for found in others {
-            out += &format!("  found:       {}\n", super::table::plain(found));
+            out += &format!("  found:       {}\n", super::table::sanitize(found));
         }
     }
     out
@@ -180,7 +180,7 @@ mod tests {
             stdout: list.to_string().into_bytes(),
             stderr: Vec::new(),
         };
-        let items = read(&output, true).expect("a list");
+        let items = parse_kubectl_output(&output, true).expect("a list");
         let shown = text(&items[0]);
         assert!(shown.contains(&format!("one string:  {long}\n")), "{shown}");
         let zone = shown
@@ -201,7 +201,7 @@ mod tests {
             stdout: Vec::new(),
             stderr: b"error: forbidden\n".to_vec(),
         };
-        let Err(Failure::Unreachable(text)) = read(&output, true) else {
+        let Err(Failure::Unreachable(text)) = parse_kubectl_output(&output, true) else {
             panic!("it failed");
         };
         assert!(

@@ -1,6 +1,6 @@
 //! `postroad get`: lists the config documents stored in the queue.
 
-mod meaning;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use rpc::client::ConfigView;
 use serde_json::{Value, json};
 
 use super::config::{short_hash, warn_about_local_config};
-use super::table::{plain, table};
+use super::table::{sanitize, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{Get, Output};
 
-/// Kinds of documents.
+/// The kinds of config documents that the queue stores.
 const DOCUMENT_KINDS: [&str; 9] = [
     "RelayDomain",
     "RelayCluster",
@@ -35,11 +35,12 @@ const DOCUMENT_KINDS: [&str; 9] = [
 const CREDENTIAL: &str = "Credential";
 /// The document kind for CA certificates trusted for next hops. Also derived from a Secret.
 const CA_BUNDLE: &str = "CaBundle";
-/// Timeout for receiving all documents. Exceeding it means that the control group has no leader.
-const WAIT: Duration = Duration::from_secs(15);
+/// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
+/// the config has no leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Resolves a user-supplied kind name to its canonical document kind.
-fn kind(text: &str) -> Result<&'static str, Failure> {
+fn resolve_kind(text: &str) -> Result<&'static str, Failure> {
     let singular = text.strip_suffix(['s', 'S']).unwrap_or(text);
     for kind in [CREDENTIAL, CA_BUNDLE] {
         if singular.eq_ignore_ascii_case(kind) {
@@ -49,7 +50,7 @@ fn kind(text: &str) -> Result<&'static str, Failure> {
     let found = kind_named(text).ok_or_else(|| {
         Failure::usage(format!(
             "there is no kind `{}`; kinds here are {}",
-            plain(text),
+            sanitize(text),
             DOCUMENT_KINDS.join(", ")
         ))
     })?;
@@ -66,7 +67,7 @@ fn kind(text: &str) -> Result<&'static str, Failure> {
 /// # Errors
 /// Exit code 1 if no document has that name, 2 for an unknown kind, 3 if the queue is unreachable.
 pub async fn run(settings: Get) -> Result<(), Failure> {
-    let kind = settings.kind.as_deref().map(kind).transpose()?;
+    let kind = settings.kind.as_deref().map(resolve_kind).transpose()?;
     let client = connect(&settings.connection)?;
     let view = client.config().status().await?;
     if view.documents.is_empty() {
@@ -105,11 +106,11 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
         read_bodies(&client).await?
     };
     let all = view.documents.iter().map(|one| one.key.as_str());
-    let signed = meaning::SignedDomains::from_documents(all, &bodies);
+    let signed = summary::SignedDomains::from_documents(all, &bodies);
     let shown = found.iter().map(|one| {
         let body = bodies.get(&one.key);
-        let means = |body: &Bytes| meaning::of(&one.key, body, &signed);
-        (*one, body.map_or(Value::Null, means))
+        let summarize = |body: &Bytes| summary::summarize_document(&one.key, body, &signed);
+        (*one, body.map_or(Value::Null, summarize))
     });
     match settings.output {
         Output::Json => {
@@ -135,7 +136,7 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
 /// The bodies of the documents that the caller may read, by key.
 pub async fn read_bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
     let mut stream = client.config().watch();
-    let update = tokio::time::timeout(WAIT, stream.next()).await;
+    let update = tokio::time::timeout(READ_TIMEOUT, stream.next()).await;
     let update = update
         .map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
     let documents = update.upserts.into_iter();
@@ -152,7 +153,7 @@ fn explain_empty_config(view: &ConfigView) {
         true => "declare something with `postroad apply -f DIR`".to_owned(),
         false => format!(
             "nodes here read {} (-f); `postroad check -f DIR` says what that means",
-            plain(&files.join(", "))
+            sanitize(&files.join(", "))
         ),
     };
     eprintln!("postroad: nothing is declared in the queue; {instead}");
@@ -161,11 +162,11 @@ fn explain_empty_config(view: &ConfigView) {
 fn row(one: &ConfigListed, body: &Value) -> Vec<String> {
     let summary = match body {
         Value::Null => "sealed, for delivery nodes only".to_owned(),
-        body => plain(body["says"].as_str().unwrap_or_default()),
+        body => sanitize(body["says"].as_str().unwrap_or_default()),
     };
     vec![
-        plain(&one.key),
-        plain(&one.writer),
+        sanitize(&one.key),
+        sanitize(&one.writer),
         one.generation.to_string(),
         one.revision.to_string(),
         short_hash(&one.sha256),
@@ -193,9 +194,9 @@ mod tests {
     #[test]
     fn kind_ignores_case_and_plural_and_error_lists_valid_kinds() {
         for text in ["RelayDomain", "relaydomain", "relaydomains", "RDOM"] {
-            assert_eq!(kind(text), Ok("RelayDomain"), "{text}");
+            assert_eq!(resolve_kind(text), Ok("RelayDomain"), "{text}");
         }
-        let unknown = kind("NOSUCHKIND").unwrap_err();
+        let unknown = resolve_kind("NOSUCHKIND").unwrap_err();
         assert_eq!(
             unknown,
             Failure::Usage(
@@ -203,8 +204,12 @@ mod tests {
                     .into()
             )
         );
-        assert_eq!(kind("credentials"), Ok("Credential"));
-        assert_eq!(kind("cabundles"), Ok("CaBundle"));
-        assert_eq!(kind("edgepools"), Ok("EdgePool"), "of which there are none");
+        assert_eq!(resolve_kind("credentials"), Ok("Credential"));
+        assert_eq!(resolve_kind("cabundles"), Ok("CaBundle"));
+        assert_eq!(
+            resolve_kind("edgepools"),
+            Ok("EdgePool"),
+            "of which there are none"
+        );
     }
 }

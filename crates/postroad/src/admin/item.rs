@@ -6,7 +6,9 @@ use proto::v1::{ItemRef, ItemSummary};
 use proto::{WAITING_FOR_LIMIT, ulid};
 use serde_json::{Value, json};
 
-use crate::admin::table::{from_now, plain, size, span, truncate_text};
+use crate::admin::table::{
+    format_relative_time, format_size, format_span, sanitize, truncate_text,
+};
 
 /// Columns of [`row`].
 pub const HEADING: [&str; 10] = [
@@ -19,20 +21,20 @@ const REASON_CHARS_MAX: usize = 120;
 /// Returns the item's table row.
 pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
     let due = match item.state.as_str() {
-        "Waiting" => from_now(due_ms(item), now),
+        "Waiting" => format_relative_time(due_ms(item), now),
         _ => "-".into(),
     };
     vec![
-        message_of(item.item.as_ref()),
-        number_of(item.item.as_ref()),
+        format_message_id(item.item.as_ref()),
+        format_item_number(item.item.as_ref()),
         item.state.clone(),
         due,
-        span(now.saturating_sub(item.arrived_ms)),
-        tries(item).to_string(),
-        size(item.size),
+        format_span(now.saturating_sub(item.arrived_ms)),
+        attempt_count(item).to_string(),
+        format_size(item.size),
         sender(&item.return_path),
         to(item),
-        truncate_text(&plain(&reason(item)), REASON_CHARS_MAX),
+        truncate_text(&sanitize(&reason(item)), REASON_CHARS_MAX),
     ]
 }
 
@@ -45,11 +47,11 @@ pub fn json(item: &ItemSummary) -> Value {
         _ => reason(item),
     };
     json!({
-        "message": message_of(item.item.as_ref()), "item": item.item.as_ref().map_or(0, |i| i.number),
+        "message": format_message_id(item.item.as_ref()), "item": item.item.as_ref().map_or(0, |i| i.number),
         "destination": item.destination, "state": item.state, "tenant": item.tenant, "class": item.class,
         "return_path": item.return_path, "size": item.size, "arrived_ms": item.arrived_ms, "due_ms": due_ms(item),
-        "expires_ms": item.expires_ms, "attempts": tries(item), "unreached": item.unreached, "reason": reason,
-        "recipients": item.recipients, "recipients_total": recipients(item), "node": item.node,
+        "expires_ms": item.expires_ms, "attempts": attempt_count(item), "unreached": item.unreached, "reason": reason,
+        "recipients": item.recipients, "recipients_total": recipient_count(item), "node": item.node,
     })
 }
 
@@ -61,12 +63,13 @@ pub fn due_ms(item: &ItemSummary) -> u64 {
 
 /// Returns the number of known attempts: those that offered the message to a host, plus later ones
 /// in which no host accepted a session.
-pub fn tries(item: &ItemSummary) -> u32 {
+pub fn attempt_count(item: &ItemSummary) -> u32 {
     item.attempts.saturating_add(item.unreached)
 }
 
-/// Copies the rate limit to untried items on the same route. The queue knows the limit only for
-/// items that a delivery node holds or has parked.
+/// Copies a known rate limit to untried items with the same destination, tenant, class and sender
+/// domain. The queue knows the limit only for items that a delivery node holds or has asked it to
+/// stop leasing.
 pub fn propagate_limits(items: &mut [ItemSummary]) {
     let route = |item: &ItemSummary| {
         let sender_domain = item.return_path.rsplit_once('@').unwrap_or_default().1;
@@ -114,33 +117,33 @@ pub fn reason(item: &ItemSummary) -> String {
         ("Waiting", "") if !item.paused.is_empty() => {
             format!("its hosts are left alone until it is due: {}", item.paused)
         }
-        (_, "") if tries(item) == 0 => "not tried yet".into(),
+        (_, "") if attempt_count(item) == 0 => "not tried yet".into(),
         (_, "") => "the last attempt gave no reason".into(),
         (_, reason) => reason.to_owned(),
     }
 }
 
-fn recipients(item: &ItemSummary) -> usize {
+fn recipient_count(item: &ItemSummary) -> usize {
     item.recipients.len().max(item.recipient_count as usize)
 }
 
 /// Formats the first recipient and the number of others.
 pub fn to(item: &ItemSummary) -> String {
-    match (item.recipients.first(), recipients(item)) {
-        (None, _) => plain(&item.destination),
-        (Some(only), 1) => plain(only),
-        (Some(first), all) => format!("{} and {} more", plain(first), all - 1),
+    match (item.recipients.first(), recipient_count(item)) {
+        (None, _) => sanitize(&item.destination),
+        (Some(only), 1) => sanitize(only),
+        (Some(first), all) => format!("{} and {} more", sanitize(first), all - 1),
     }
 }
 
-/// The message's id.
-pub fn message_of(item: Option<&ItemRef>) -> String {
+/// Formats the ID of the queue item's message, or `?` if it is missing.
+pub fn format_message_id(item: Option<&ItemRef>) -> String {
     item.and_then(|item| ulid(&item.message))
         .map_or_else(|| "?".into(), |id| id.to_string())
 }
 
-/// The item's number within the message.
-pub fn number_of(item: Option<&ItemRef>) -> String {
+/// Formats the queue item's number within its message, or `?` if it is missing.
+pub fn format_item_number(item: Option<&ItemRef>) -> String {
     item.map_or_else(|| "?".into(), |item| item.number.to_string())
 }
 
@@ -148,7 +151,7 @@ pub fn number_of(item: Option<&ItemRef>) -> String {
 pub fn sender(return_path: &str) -> String {
     match return_path {
         "" => "<>".into(),
-        some => plain(some),
+        some => sanitize(some),
     }
 }
 
@@ -179,7 +182,7 @@ mod tests {
         assert_eq!(reason(&item("Held", "held by eve")), "held by eve");
         assert!(reason(&item("Held", "lost attempts")).starts_with("held by the queue"));
         assert_eq!(
-            (reason(&unreached), tries(&unreached)),
+            (reason(&unreached), attempt_count(&unreached)),
             ("connection refused".into(), 2)
         );
         assert_eq!(json(&item("Waiting", ""))["reason"], "not tried yet");
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn more_recipients_than_are_listed_are_counted() {
+    fn recipient_count_includes_unlisted_recipients() {
         let item = ItemSummary {
             recipients: (0..10).map(|n| format!("r{n}@a.example")).collect(),
             recipient_count: 100,

@@ -8,7 +8,7 @@ use resource::encode::{DkimKeyInfo, ResourceId, dkim_key};
 use resource::seal::{SealContext, SealingKey, SealingKeys};
 use resource::{Document, KeyFile};
 
-use crate::declared::read_sealing_keys;
+use crate::config_watch::read_sealing_keys;
 use crate::failure::Failure;
 use crate::first_start;
 use crate::secret_files::SECRETS;
@@ -35,8 +35,8 @@ pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileEr
 /// # Errors
 /// Exit code 1 if there are none.
 pub fn sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
-    let of_up = || first_start::seal_dir(super::data_dir(&settings.connection));
-    let dir = settings.seal.clone().unwrap_or_else(of_up);
+    let default_dir = || first_start::seal_dir(super::data_dir(&settings.connection));
+    let dir = settings.seal.clone().unwrap_or_else(default_dir);
     let keys = read_sealing_keys(&dir)?;
     match keys.newest() {
         Some(_) => Ok(keys),
@@ -49,11 +49,11 @@ pub fn sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
     }
 }
 
-/// Returns the newest sealing key and the cluster id that sealed data is bound to.
+/// Returns the newest sealing (encryption) key and the cluster ID that encrypted data is bound to.
 ///
 /// # Errors
-/// Exit code 1 if there is no sealing key or the cluster id is invalid.
-pub fn sealing<'a>(
+/// Exit code 1 if there is no sealing key or the cluster ID is invalid.
+pub fn current_sealing_key<'a>(
     sealing: &'a SealingKeys,
     cluster_id: &'a [u8],
 ) -> Result<(&'a SealingKey, &'a [u8; 16]), Failure> {
@@ -64,7 +64,7 @@ pub fn sealing<'a>(
     Ok((newest, cluster_id))
 }
 
-/// Returns a document for each DKIM key, sealed for delivery nodes.
+/// Returns a config document for each DKIM key, encrypted so that only delivery nodes can read it.
 ///
 /// # Errors
 /// Exit code 1, listing each unusable file and its problem.
@@ -74,7 +74,7 @@ pub fn seal(
     sealing_keys: &SealingKeys,
     cluster_id: &[u8],
 ) -> Result<Vec<Document>, Failure> {
-    let (newest, cluster_id) = sealing(sealing_keys, cluster_id)?;
+    let (newest, cluster_id) = current_sealing_key(sealing_keys, cluster_id)?;
     let (mut documents, mut faults) = (Vec::new(), Vec::new());
     for key in all {
         // Validate here, because all nodes would reject a key that delivery cannot use.
@@ -85,21 +85,21 @@ pub fn seal(
                 continue;
             }
         };
-        let bound = SealContext::key(cluster_id, &key.domain, &key.selector);
+        let context = SealContext::key(cluster_id, &key.domain, &key.selector);
         let named = ResourceId {
             namespace: &key.namespace,
             name: &key.name,
             generation: 0,
         };
-        let of = DkimKeyInfo {
+        let key_info = DkimKeyInfo {
             domain: &key.domain,
             selector: &key.selector,
             algorithm: public.algorithm,
             active: true,
             has_smart_hosts: key.has_smart_hosts,
         };
-        let sealed = newest.seal(bound, private.pem().as_bytes());
-        documents.push(dkim_key(named, &of, sealed));
+        let sealed = newest.seal(context, private.pem().as_bytes());
+        documents.push(dkim_key(named, &key_info, sealed));
     }
     match faults.is_empty() {
         true => Ok(documents),

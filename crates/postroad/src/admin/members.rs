@@ -6,7 +6,7 @@ use std::time::Duration;
 use proto::v1::{AddNodeRequest, MemberGroup, MemberNode, MembersResponse};
 use serde_json::{Value, json};
 
-use super::table::{plain, span, table};
+use super::table::{format_span, sanitize, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, MembersCommand, Output};
@@ -50,12 +50,12 @@ pub async fn run(command: MembersCommand) -> Result<(), Failure> {
 
 async fn list(settings: settings::MembersList) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let found = client.admin().members().await?;
+    let members = client.admin().members().await?;
     if settings.output == Output::Json {
-        print_json(&members_json(&found));
+        print_json(&members_json(&members));
         return Ok(());
     }
-    let rows: Vec<Vec<String>> = found.nodes.iter().map(node_row).collect();
+    let rows: Vec<Vec<String>> = members.nodes.iter().map(node_row).collect();
     let heading = [
         "NODE",
         "ZONE",
@@ -72,9 +72,9 @@ async fn list(settings: settings::MembersList) -> Result<(), Failure> {
     print!("{}", table(&heading, &rows));
     println!(
         "\n{} copies of {} shards and the control group; the next node needs an id above {}",
-        found.replication_factor, found.shards, found.highest_node
+        members.replication_factor, members.shards, members.highest_node
     );
-    match found.moves_left {
+    match members.moves_left {
         0 => println!("every group is where it should be"),
         left => println!(
             "{left} move(s) left until every group is where it should be: postroad queue groups"
@@ -89,14 +89,14 @@ fn node_row(node: &MemberNode) -> Vec<String> {
         remarks.push("its disk is full".to_owned());
     }
     if node.rests_ms > 0 {
-        remarks.push(format!("does not lead for {}", span(node.rests_ms)));
+        remarks.push(format!("does not lead for {}", format_span(node.rests_ms)));
     }
     if !node.trouble.is_empty() {
-        remarks.push(plain(&node.trouble));
+        remarks.push(sanitize(&node.trouble));
     }
-    let heard = match node.version.as_str() {
+    let last_seen = match node.version.as_str() {
         "" => "never".to_owned(),
-        _ => format!("{} ago", span(node.silent_ms)),
+        _ => format!("{} ago", format_span(node.silent_ms)),
     };
     vec![
         node.node.to_string(),
@@ -104,7 +104,7 @@ fn node_row(node: &MemberNode) -> Vec<String> {
         node.state.clone(),
         node.groups.to_string(),
         node.leads.to_string(),
-        heard,
+        last_seen,
         dash_if_empty(&node.version),
         dash_if_empty(&node.peer_address),
         dash_if_empty(&node.client_address),
@@ -116,7 +116,7 @@ fn node_row(node: &MemberNode) -> Vec<String> {
 fn dash_if_empty(text: &str) -> String {
     match text {
         "" => "-".to_owned(),
-        text => plain(text),
+        text => sanitize(text),
     }
 }
 
@@ -128,8 +128,8 @@ async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
         return Ok(());
     }
     loop {
-        let found = client.admin().members().await?;
-        if !found.nodes.iter().any(|known| known.node == node) {
+        let members = client.admin().members().await?;
+        if !members.nodes.iter().any(|known| known.node == node) {
             println!("node {node} is gone");
             return Ok(());
         }
@@ -143,22 +143,22 @@ async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
 /// Exit code 1 if a group has no leader.
 pub async fn groups(settings: settings::MembersList) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let found = client.admin().members().await?;
+    let members = client.admin().members().await?;
     match settings.output {
-        Output::Json => print_json(&members_json(&found)),
+        Output::Json => print_json(&members_json(&members)),
         Output::Table => {
-            let rows: Vec<Vec<String>> = found.groups.iter().map(group_row).collect();
+            let rows: Vec<Vec<String>> = members.groups.iter().map(group_row).collect();
             let heading = ["SHARD", "LEADER", "TERM", "NODES", "LAG", "STATE"];
             print!("{}", table(&heading, &rows));
         }
     }
-    let without = found.groups.iter().filter(|group| group.leader_node == 0);
-    let without: Vec<String> = without.map(|group| name(group.group)).collect();
-    match without.is_empty() {
+    let leaderless = members.groups.iter().filter(|group| group.leader_node == 0);
+    let leaderless: Vec<String> = leaderless.map(|group| name(group.group)).collect();
+    match leaderless.is_empty() {
         true => Ok(()),
         false => Err(Failure::Failed(format!(
             "without a leader: {}; a majority of their nodes must run",
-            without.join(", ")
+            leaderless.join(", ")
         ))),
     }
 }
@@ -170,7 +170,7 @@ fn name(group: u32) -> String {
     }
 }
 
-fn numbers(nodes: &[u64]) -> String {
+fn join_node_ids(nodes: &[u64]) -> String {
     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
     nodes.join(",")
 }
@@ -183,7 +183,7 @@ fn group_row(group: &MemberGroup) -> Vec<String> {
             node => node.to_string(),
         },
         group.term.to_string(),
-        numbers(&group.voters),
+        join_node_ids(&group.voters),
         group.lag.to_string(),
         state(group),
     ]
@@ -191,30 +191,30 @@ fn group_row(group: &MemberGroup) -> Vec<String> {
 
 fn state(group: &MemberGroup) -> String {
     if group.leader_node == 0 {
-        return format!("no leader; it belongs on {}", numbers(&group.placed));
+        return format!("no leader; it belongs on {}", join_node_ids(&group.placed));
     }
     if !group.outgoing.is_empty() {
         return format!(
             "changes from {} to {}",
-            numbers(&group.outgoing),
-            numbers(&group.voters)
+            join_node_ids(&group.outgoing),
+            join_node_ids(&group.voters)
         );
     }
     if !group.learners.is_empty() {
         return format!(
             "{} catches up; it belongs on {}",
-            numbers(&group.learners),
-            numbers(&group.placed)
+            join_node_ids(&group.learners),
+            join_node_ids(&group.placed)
         );
     }
     match group.voters == group.placed {
         true => "whole".to_owned(),
-        false => format!("is to move to {}", numbers(&group.placed)),
+        false => format!("is to move to {}", join_node_ids(&group.placed)),
     }
 }
 
-fn members_json(found: &MembersResponse) -> Value {
-    let nodes: Vec<Value> = found
+fn members_json(members: &MembersResponse) -> Value {
+    let nodes: Vec<Value> = members
         .nodes
         .iter()
         .map(|n| {
@@ -223,7 +223,7 @@ fn members_json(found: &MembersResponse) -> Value {
                     "silent_ms": n.silent_ms, "full": n.full, "rests_ms": n.rests_ms, "trouble": n.trouble })
         })
         .collect();
-    let groups: Vec<Value> = found
+    let groups: Vec<Value> = members
         .groups
         .iter()
         .map(|g| {
@@ -232,6 +232,6 @@ fn members_json(found: &MembersResponse) -> Value {
                     "preferred_leader": g.preferred_leader, "lag": g.lag })
         })
         .collect();
-    json!({ "shards": found.shards, "replication_factor": found.replication_factor, "nodes": nodes, "groups": groups,
-            "moves_left": found.moves_left, "highest_node": found.highest_node })
+    json!({ "shards": members.shards, "replication_factor": members.replication_factor, "nodes": nodes, "groups": groups,
+            "moves_left": members.moves_left, "highest_node": members.highest_node })
 }

@@ -36,12 +36,12 @@ pub mod pki;
 pub mod progress;
 mod prune;
 pub mod queue;
-mod reach;
 mod removal;
 pub mod salvage;
 mod sealed;
 pub mod send;
 pub mod sink;
+mod smtp_connect;
 pub mod status;
 pub mod suppress;
 mod suppress_check;
@@ -54,14 +54,14 @@ pub mod why;
 /// other queue is specified.
 fn data_dir(flags: &Connection) -> &Path {
     if flags.queue.is_empty() && kubectl::client().is_none() {
-        first_start::find(&flags.data)
+        first_start::resolve_data_dir(&flags.data)
     } else {
         flags.data.as_path()
     }
 }
 
-/// Returns a queue client: through the operator's gateway, to the queue given by the flags, or to
-/// the `up` in the data directory.
+/// Returns a queue client that connects through the operator's gateway, to the queue given by the
+/// flags, or to the `postroad up` running in the data directory.
 pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     if let Some(client) = kubectl::client() {
         return Ok(client);
@@ -140,7 +140,8 @@ mod tests {
     fn permission_error_names_the_file_owner() {
         let dir = tempfile::tempdir().unwrap();
         let owner = dir.path().metadata().unwrap().uid();
-        // Simulates a directory that only its owner may read.
+        // The file does not exist, so it cannot be inspected, as in a directory that only its owner
+        // may read.
         let message = permission_denied_error(&dir.path().join("up.json")).to_string();
         assert!(message.contains("up.json: it is for the user"), "{message}");
         assert!(

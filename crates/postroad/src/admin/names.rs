@@ -6,16 +6,16 @@ use proto::v1::{KnownNames, WhyRequest};
 use resource::pacing::Pacing;
 use rpc::QueueClient;
 
-use super::table::plain;
+use super::table::sanitize;
 
-/// Maximum delay that a warning adds to a command. The queue waits two seconds for an unresponsive
-/// node.
+/// Timeout for fetching the known names that warnings are based on. The queue waits two seconds for
+/// an unresponsive node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum edit distance for a spelling suggestion. Two swapped letters count as two edits.
 const EDIT_DISTANCE_MAX: usize = 2;
 /// Maximum known names listed in a warning. Exceeds the number of built-in providers.
 const LISTED_MAX: usize = 30;
-/// Classes of the relay's own mail, which no resource has to name.
+/// Built-in traffic classes, which exist without being named in any resource.
 const BUILT_IN_CLASSES: [&str; 2] = ["default", "feedback"];
 
 /// The names by which a command selects mail.
@@ -29,8 +29,9 @@ pub struct Selection<'a> {
     pub provider: Option<&'a str>,
 }
 
-/// Prints a warning for each name that can match nothing.
-pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
+/// Prints a warning for each tenant, class, destination or provider in `selection` that cannot
+/// match any mail.
+pub async fn warn_about_unknown_names(client: &QueueClient, selection: Selection<'_>) {
     let named = [selection.tenant, selection.destination, selection.provider];
     if named == [None; 3] && selection.classes.is_empty() {
         return;
@@ -42,7 +43,7 @@ pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
         warnings.extend(tenants.and_then(|tenants| tenant_warning(tenant, &tenants)));
     }
     for warning in warnings {
-        eprintln!("postroad: warning: {}", plain(&warning));
+        eprintln!("postroad: warning: {}", sanitize(&warning));
     }
 }
 
@@ -67,8 +68,8 @@ pub async fn tenants(client: &QueueClient) -> Option<Vec<String>> {
 }
 
 fn tenant_warning(name: &str, known: &[String]) -> Option<String> {
-    (!has(known, name)).then(|| {
-        let hint = hint(name, known);
+    (!contains_name(known, name)).then(|| {
+        let hint = spelling_hint(name, known);
         format!("unknown tenant {name}: no RelayDomain is in that namespace; {hint}")
     })
 }
@@ -100,8 +101,8 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
             .and_then(|name| tenant_warning(name, &known.tenants)),
     );
     for class in selection.classes {
-        if !has(&known.classes, class) && !BUILT_IN_CLASSES.contains(&class.as_str()) {
-            let hint = hint(class, &known.classes);
+        if !contains_name(&known.classes, class) && !BUILT_IN_CLASSES.contains(&class.as_str()) {
+            let hint = spelling_hint(class, &known.classes);
             all.push(format!(
                 "unknown class {class}: no RelayDomain or account names it; {hint}"
             ));
@@ -111,10 +112,10 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
 }
 
 fn provider_warning(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<String> {
-    if has(&known.first_hosts, name) {
+    if contains_name(&known.first_hosts, name) {
         return None;
     }
-    if has(&known.providers, name) {
+    if contains_name(&known.providers, name) {
         return (!known.uses_mx).then(|| {
             format!(
                 "outbound mail goes to a smart host, so a pause of the provider {name} does not \
@@ -123,15 +124,16 @@ fn provider_warning(name: &str, known: &KnownNames, built_in: &Pacing) -> Option
             )
         });
     }
-    if has(&known.standby_hosts, name) {
+    if contains_name(&known.standby_hosts, name) {
         return Some(format!(
             "a pause of {name} matches no next hop: a list of smart hosts or targets is named \
              after its first host, as `postroad why DOMAIN` shows"
         ));
     }
-    // A suffix itself, like web.de, may be a recipient domain.
-    let above = name.split_once('.').map(|(_, above)| above);
-    if let Some(provider) = above.and_then(|above| built_in.provider_of(above)) {
+    // Check only the parent domain, because a provider's MX suffix itself, like web.de, may be a
+    // recipient domain.
+    let parent = name.split_once('.').map(|(_, parent)| parent);
+    if let Some(provider) = parent.and_then(|parent| built_in.provider_for_host(parent)) {
         return Some(format!(
             "a pause of {name} stops only mail to addresses in that domain; to pause the provider \
              that runs this host, name {}",
@@ -142,15 +144,15 @@ fn provider_warning(name: &str, known: &KnownNames, built_in: &Pacing) -> Option
         format!(
             "{name} is not a known provider, so this pause stops mail only if a recipient domain \
              or a next hop has that name; {}",
-            hint(name, &known.providers)
+            spelling_hint(name, &known.providers)
         )
     })
 }
 
 fn destination_warning(name: &str, known: &KnownNames) -> Option<String> {
-    let what = if has(&known.providers, name) {
+    let explanation = if contains_name(&known.providers, name) {
         "is a provider; name one of its domains"
-    } else if has(&known.first_hosts, name) || has(&known.standby_hosts, name) {
+    } else if contains_name(&known.first_hosts, name) || contains_name(&known.standby_hosts, name) {
         "is a next hop; `postroad queue summary` lists the domains"
     } else if !name.contains(['.', ':']) {
         "has no dot; write the whole domain"
@@ -158,15 +160,15 @@ fn destination_warning(name: &str, known: &KnownNames) -> Option<String> {
         return None;
     };
     Some(format!(
-        "{name} is taken as a recipient domain, but it {what}"
+        "{name} is taken as a recipient domain, but it {explanation}"
     ))
 }
 
-fn has(names: &[String], name: &str) -> bool {
+fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|one| one == name)
 }
 
-fn hint(name: &str, known: &[String]) -> String {
+fn spelling_hint(name: &str, known: &[String]) -> String {
     let name = name.to_ascii_lowercase();
     match known
         .iter()
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_checked_where_the_names_are_known() {
+    fn filters_are_checked_against_known_names() {
         let known = known(true);
         for (tenant, class, destination, words) in [
             ("shop", "bulk", "a.example", ""),

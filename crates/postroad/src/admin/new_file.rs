@@ -39,15 +39,15 @@ fn create(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .open(path)?;
     let written = file.write_all(bytes);
     written.and_then(|()| file.sync_all()).inspect_err(|_| {
-        // A truncated file would block the next attempt.
+        // Remove the partly written file, which would block the next attempt.
         let _ = fs::remove_file(path);
     })?;
     inherit_owner(path);
     Ok(())
 }
 
-/// Root often runs these commands for a node that runs as the directory's owner. Only root may
-/// change an owner, so a failure is expected.
+/// Gives `path` the owner of its parent directory, because root often runs these commands for a
+/// node that runs as that owner. Errors are ignored, since only root may change an owner.
 fn inherit_owner(path: &Path) {
     if let Some(parent) = path.parent().and_then(|parent| parent.metadata().ok()) {
         let _ = lchown(path, Some(parent.uid()), Some(parent.gid()));

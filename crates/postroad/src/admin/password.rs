@@ -9,7 +9,7 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 use sasl::Secret;
 
 use crate::failure::Failure;
-use crate::secret_files::{PASSWORD_BYTES_MAX, one_line};
+use crate::secret_files::{PASSWORD_BYTES_MAX, validate_single_line};
 
 /// Letters and digits that cannot be confused with each other, even on paper.
 const ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
@@ -22,7 +22,7 @@ const TERMINAL: &str = "/dev/tty";
 /// The longest line that a Linux terminal delivers, in bytes. One read returns all of it.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// Generates a random password. It cannot be guessed, so its stored verifier reveals nothing.
+/// Generates a random password, strong enough that its stored hash cannot be cracked by guessing.
 pub fn generate() -> Secret {
     let letter = |_| char::from(ALPHABET[rand::random_range(0..ALPHABET.len())]);
     (0..LENGTH).map(letter).collect::<String>().into()
@@ -40,7 +40,7 @@ pub fn from_stdin() -> Result<Secret, Failure> {
         .read_to_end(&mut bytes);
     read.map_err(|error| Failure::Failed(format!("cannot read standard input: {error}")))?;
     let text = String::from_utf8_lossy(&bytes);
-    let line = one_line(&text);
+    let line = validate_single_line(&text);
     let line =
         line.map_err(|reason| Failure::usage(format!("the password on standard input {reason}")))?;
     Ok(line.into())
@@ -53,7 +53,7 @@ pub fn from_stdin() -> Result<Secret, Failure> {
 pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(path) = file {
         let text = keys::read_text(path).map_err(Failure::failed)?;
-        let line = one_line(&text);
+        let line = validate_single_line(&text);
         let path = keys::redacted_path(path);
         return line
             .map(Secret::from)
@@ -79,7 +79,8 @@ pub fn from_terminal(username: &str) -> io::Result<Secret> {
     let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
     silent.special_codes[SpecialCodeIndex::VINTR] = before.special_codes[SpecialCodeIndex::VEOL];
     silent.special_codes[SpecialCodeIndex::VEOL] = interrupt;
-    // Before the prompt, because this discards what was typed so far.
+    // Apply the settings before printing the prompt, because flushing discards any input typed so
+    // far.
     tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
     let mut buffer = [0; LINE_BYTES_MAX];
     let typed =

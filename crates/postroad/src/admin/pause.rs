@@ -5,9 +5,9 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use util::clock::unix_ms;
 
-use super::history::text::{or_fallback, time_ahead};
+use super::history::text::{format_future_time, or_fallback};
 use super::names::{self, Selection};
-use super::table::{plain, table};
+use super::table::{sanitize, table};
 use super::{actor, connect, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -15,12 +15,13 @@ use crate::settings::pacing::{Pause, Resume, Selector};
 
 const EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
 
-/// Pauses mail, or lists the pauses.
+/// Runs `postroad pause`: pauses delivery of the selected mail, or lists the pauses if nothing is
+/// selected.
 ///
 /// # Errors
 /// Exit code 2 for `--for` or `--reason` without a selection.
 pub async fn pause(settings: Pause) -> Result<(), Failure> {
-    let mut chosen = chosen(&settings.selector);
+    let mut chosen = selected_pause(&settings.selector);
     match &mut chosen {
         Some(pause) => pause.reason = settings.reason.unwrap_or_default(),
         None if settings.for_ms.is_some() || settings.reason.is_some() => {
@@ -43,7 +44,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
         provider: settings.selector.provider.as_deref(),
         destination: None,
     };
-    names::warn(&client, selection).await;
+    names::warn_about_unknown_names(&client, selection).await;
     match (settings.output, chosen) {
         (Output::Json, _) => print_json(&to_json(&answer)),
         (Output::Table, None) => print!("{}", list(&answer.pauses, unix_ms())),
@@ -57,7 +58,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
 /// # Errors
 /// Exit code 2 without a selection.
 pub async fn resume(settings: Resume) -> Result<(), Failure> {
-    let pause = chosen(&settings.selector).ok_or_else(|| {
+    let pause = selected_pause(&settings.selector).ok_or_else(|| {
         Failure::usage(
             "say which pause to end: its provider or domain, --tenant and --class; `postroad pause` lists the pauses",
         )
@@ -76,7 +77,7 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
 }
 
 /// Builds the pause for a selector. Returns `None` if the selector is empty.
-pub fn chosen(selector: &Selector) -> Option<ManualPause> {
+pub fn selected_pause(selector: &Selector) -> Option<ManualPause> {
     let pause = ManualPause {
         provider: selector.provider.clone().unwrap_or_default(),
         tenant: selector.tenant.clone().unwrap_or_default(),
@@ -84,11 +85,11 @@ pub fn chosen(selector: &Selector) -> Option<ManualPause> {
         actor: actor(),
         ..ManualPause::default()
     };
-    (key(&pause) != ["", "", ""]).then_some(pause)
+    (pause_key(&pause) != ["", "", ""]).then_some(pause)
 }
 
 /// Returns the fields that identify a pause.
-fn key(pause: &ManualPause) -> [&str; 3] {
+fn pause_key(pause: &ManualPause) -> [&str; 3] {
     [&pause.provider, &pause.tenant, &pause.class].map(String::as_str)
 }
 
@@ -100,16 +101,19 @@ pub async fn request_pause(
     let answer = client.pause(request).await?;
     match answer.refusal.is_empty() {
         true => Ok(answer),
-        false => Err(Failure::Failed(plain(&answer.refusal))),
+        false => Err(Failure::Failed(sanitize(&answer.refusal))),
     }
 }
 
 /// Describes the paused mail, like `mail to gmail of tenant shop in class bulk`.
-fn mail(pause: &ManualPause) -> String {
+fn describe_paused_mail(pause: &ManualPause) -> String {
     let mut text = "mail".to_owned();
-    for (words, name) in ["to", "of tenant", "in class"].into_iter().zip(key(pause)) {
+    for (words, name) in ["to", "of tenant", "in class"]
+        .into_iter()
+        .zip(pause_key(pause))
+    {
         if !name.is_empty() {
-            text += &format!(" {words} {}", plain(name));
+            text += &format!(" {words} {}", sanitize(name));
         }
     }
     text
@@ -118,29 +122,35 @@ fn mail(pause: &ManualPause) -> String {
 fn until(pause: &ManualPause, now: u64) -> String {
     match pause.until_ms {
         0 => "resumed".into(),
-        at => time_ahead(at, now),
+        at => format_future_time(at, now),
     }
 }
 
 fn describe_pause(requested: &ManualPause, answer: &PauseResponse, now: u64) -> String {
-    let what = mail(requested);
-    match answer.pauses.iter().find(|one| key(one) == key(requested)) {
+    let description = describe_paused_mail(requested);
+    match answer
+        .pauses
+        .iter()
+        .find(|one| pause_key(one) == pause_key(requested))
+    {
         Some(pause) => format!(
-            "pause: {what} waits until {}\n{EXPIRY_NOTE}",
+            "pause: {description} waits until {}\n{EXPIRY_NOTE}",
             until(pause, now)
         ),
-        None => format!("pause: the pause of {what} has already ended\n"),
+        None => format!("pause: the pause of {description} has already ended\n"),
     }
 }
 
 fn describe_resume(requested: &ManualPause, answer: &PauseResponse, now: u64) -> String {
-    let (what, left) = (mail(requested), list(&answer.pauses, now));
+    let (description, left) = (describe_paused_mail(requested), list(&answer.pauses, now));
     match (answer.changed, answer.pauses.is_empty()) {
-        (true, true) => format!("resume: the pause of {what} has ended\n"),
-        (true, false) => format!("resume: the pause of {what} has ended; these remain:\n{left}"),
+        (true, true) => format!("resume: the pause of {description} has ended\n"),
+        (true, false) => {
+            format!("resume: the pause of {description} has ended; these remain:\n{left}")
+        }
         (false, true) => format!("resume: nothing changed, as {left}"),
         (false, false) => format!(
-            "resume: nothing changed, as no pause is for exactly {what}; name one of these with all its fields:\n{left}"
+            "resume: nothing changed, as no pause is for exactly {description}; name one of these with all its fields:\n{left}"
         ),
     }
 }
@@ -150,10 +160,14 @@ fn list(pauses: &[ManualPause], now: u64) -> String {
         return "nothing is paused\n".into();
     }
     let row = |pause: &ManualPause| {
-        let mut row = key(pause)
-            .map(|name| plain(or_fallback(name, "*")))
+        let mut row = pause_key(pause)
+            .map(|name| sanitize(or_fallback(name, "*")))
             .to_vec();
-        row.extend([until(pause, now), plain(&pause.actor), plain(&pause.reason)]);
+        row.extend([
+            until(pause, now),
+            sanitize(&pause.actor),
+            sanitize(&pause.reason),
+        ]);
         row
     };
     let rows: Vec<Vec<String>> = pauses.iter().map(row).collect();
@@ -188,7 +202,7 @@ mod tests {
         }
     }
 
-    fn answer(changed: bool, pauses: Vec<ManualPause>) -> PauseResponse {
+    fn response(changed: bool, pauses: Vec<ManualPause>) -> PauseResponse {
         PauseResponse {
             changed,
             pauses,
@@ -199,19 +213,22 @@ mod tests {
     #[test]
     fn any_one_field_selects_mail() {
         let of_class = |class: Option<&str>| {
-            chosen(&Selector {
+            selected_pause(&Selector {
                 provider: None,
                 tenant: None,
                 class: class.map(str::to_owned),
             })
         };
         assert_eq!(of_class(None), None);
-        assert_eq!(mail(&of_class(Some("bulk")).unwrap()), "mail in class bulk");
+        assert_eq!(
+            describe_paused_mail(&of_class(Some("bulk")).unwrap()),
+            "mail in class bulk"
+        );
     }
 
     #[test]
     fn pause_output_shows_end_time_and_expiry_note() {
-        let both = answer(true, vec![gmail("", 0), gmail("shop", 3_600_000)]);
+        let both = response(true, vec![gmail("", 0), gmail("shop", 3_600_000)]);
         let text = describe_pause(&gmail("shop", 0), &both, 0);
         let first =
             "pause: mail to gmail of tenant shop waits until 1970-01-01T01:00:00Z (in 1h 0m)\n";
@@ -225,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_shows_empty_fields_as_any_and_no_control_characters() {
+    fn list_shows_wildcards_and_escapes_control_characters() {
         assert_eq!(
             list(&[gmail("", 0)], 0),
             "PROVIDER  TENANT  CLASS  UNTIL    BY   REASON\ngmail     *       *      resumed  eve  block?[2J\n"
@@ -235,7 +252,7 @@ mod tests {
     #[test]
     fn resume_output_shows_change_and_remaining_pauses() {
         let output_for =
-            |changed, pauses| describe_resume(&gmail("", 0), &answer(changed, pauses), 0);
+            |changed, pauses| describe_resume(&gmail("", 0), &response(changed, pauses), 0);
         assert_eq!(
             output_for(true, vec![]),
             "resume: the pause of mail to gmail has ended\n"

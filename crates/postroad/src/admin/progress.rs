@@ -3,29 +3,30 @@
 use std::io::{self, IsTerminal, Stderr, Write};
 use std::time::{Duration, Instant};
 
-/// The least time between two updates, so that a slow terminal does not slow the work.
+/// Minimum interval between redraws, so that a slow terminal does not slow the work.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A count that is redrawn in place, and erased when dropped.
+/// A progress counter that is redrawn in place, and erased when dropped.
 ///
-/// It writes to the stream itself, because `eprint!` escapes carriage returns.
+/// It writes directly to the stream, because this crate's `eprint!` escapes carriage returns.
 pub struct Progress<W: Write = Stderr> {
     terminal: Option<W>,
     label: &'static str,
     done: usize,
     total: Option<usize>,
     /// When the line on the screen was drawn, and its length.
-    drawn: Option<(Instant, usize)>,
+    last_draw: Option<(Instant, usize)>,
 }
 
 impl Progress {
-    /// Nothing is drawn before the first [`Progress::advance`].
+    /// Creates a progress line on standard error. Nothing is drawn before the first
+    /// [`Progress::advance`].
     pub fn start(label: &'static str, total: Option<usize>) -> Self {
         let terminal = io::stderr().is_terminal().then(io::stderr);
         Self::new(terminal, label, total)
     }
 
-    /// Never draws, for work that a server does.
+    /// Creates a progress counter that never draws, for work done in a server.
     pub fn hidden() -> Self {
         Self::new(None, "", None)
     }
@@ -38,7 +39,7 @@ impl<W: Write> Progress<W> {
             label,
             done: 0,
             total,
-            drawn: None,
+            last_draw: None,
         }
     }
 
@@ -49,7 +50,7 @@ impl<W: Write> Progress<W> {
             return;
         };
         if self
-            .drawn
+            .last_draw
             .is_some_and(|(at, _)| at.elapsed() < REDRAW_INTERVAL)
         {
             return;
@@ -60,12 +61,12 @@ impl<W: Write> Progress<W> {
             None => format!("{}: {}", self.label, self.done),
         };
         let _ = write!(terminal, "\r{line}");
-        self.drawn = Some((Instant::now(), line.len()));
+        self.last_draw = Some((Instant::now(), line.len()));
     }
 
     /// Erases the line, so that something else can be printed.
     pub fn clear(&mut self) {
-        if let (Some(terminal), Some((_, length))) = (&mut self.terminal, self.drawn.take()) {
+        if let (Some(terminal), Some((_, length))) = (&mut self.terminal, self.last_draw.take()) {
             let _ = write!(terminal, "\r{}\r", " ".repeat(length));
         }
     }

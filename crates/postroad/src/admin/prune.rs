@@ -17,10 +17,11 @@ use rpc::QueueClient;
 use rpc::client::{PutChange, RemovedDomain};
 use util::clock::unix_ms;
 
-use super::config::{failure, to_wire};
+use super::config::{put_error_to_failure, to_wire};
 use crate::failure::Failure;
 
-/// Timeout for receiving all documents. Exceeding it means that the control group has no leader.
+/// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
+/// the config has no leader.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for all nodes to acknowledge a change. On timeout, domains stay retired until the next
 /// prune.
@@ -32,19 +33,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Exit code 3 if the queue is unreachable.
-pub async fn gone(
+pub async fn removed_keys(
     client: &QueueClient,
     writer: &str,
     declared: &[ConfigDocument],
 ) -> Result<Vec<String>, Failure> {
-    let gone = find_removed(client, writer, declared).await?;
-    let before: BTreeSet<String> = gone
+    let removed = find_removed(client, writer, declared).await?;
+    let before: BTreeSet<String> = removed
         .retired
         .iter()
         .filter(|one| !one.was_live)
         .map(|one| one.document.key.to_string())
         .collect();
-    let keys = gone.keys.into_iter();
+    let keys = removed.keys.into_iter();
     Ok(keys.filter(|key| !before.contains(key)).collect())
 }
 
@@ -58,23 +59,23 @@ pub async fn put(
     writer: &str,
     declared: Vec<ConfigDocument>,
 ) -> Result<u64, Failure> {
-    let gone = find_removed(client, writer, &declared).await?;
-    let first = gone.change(declared.clone(), |_| true);
+    let removed = find_removed(client, writer, &declared).await?;
+    let first = removed.change(declared.clone(), |_| true);
     let config = client.config();
     let revision = config.put(writer, None, first.clone()).await;
-    let revision = revision.map_err(failure)?;
-    if gone.retired.is_empty() || !wait_for_acks(client, revision).await? {
+    let revision = revision.map_err(put_error_to_failure)?;
+    if removed.retired.is_empty() || !wait_for_acks(client, revision).await? {
         return Ok(revision);
     }
-    let former: Vec<RemovedDomain<'_>> = gone.retired.iter().map(former).collect();
+    let former: Vec<RemovedDomain<'_>> = removed.retired.iter().map(to_removed_domain).collect();
     let needed = client.admin().domains_still_needed(&former).await?;
-    let needed: BTreeSet<&DocumentKey> = gone
+    let needed: BTreeSet<&DocumentKey> = removed
         .retired
         .iter()
         .zip(needed)
         .filter_map(|(one, needed)| needed.then_some(&one.document.key))
         .collect();
-    let last = gone.change(declared, |key| needed.contains(key));
+    let last = removed.change(declared, |key| needed.contains(key));
     let deleted: BTreeSet<&String> = first.deletes.iter().collect();
     let deletes: Vec<String> = last
         .deletes
@@ -88,10 +89,13 @@ pub async fn put(
         deletes,
         ..PutChange::default()
     };
-    config.put(writer, None, rest).await.map_err(failure)
+    config
+        .put(writer, None, rest)
+        .await
+        .map_err(put_error_to_failure)
 }
 
-fn former(one: &RetiredDomain) -> RemovedDomain<'_> {
+fn to_removed_domain(one: &RetiredDomain) -> RemovedDomain<'_> {
     RemovedDomain {
         domain: &one.domain,
         tenant: &one.tenant,
@@ -114,12 +118,13 @@ async fn wait_for_acks(client: &QueueClient, revision: u64) -> Result<bool, Fail
     }
 }
 
-/// A writer's stored documents that are no longer declared.
+/// The config documents that a writer stored in the queue but no longer declares.
 #[derive(Debug, Default)]
 struct RemovedDocuments {
-    /// The keys of all such documents.
+    /// The keys of all documents that are no longer declared.
     keys: Vec<String>,
-    /// The RelayDomains among them, in retired form.
+    /// The RelayDomains that are no longer declared, in retired form: they accept no new mail but
+    /// still route queued mail.
     retired: Vec<RetiredDomain>,
 }
 
@@ -131,10 +136,10 @@ async fn find_removed(
     let view = client.config().status().await?;
     let names: BTreeSet<&str> = declared.iter().map(|one| one.key.as_str()).collect();
     let own = view.documents.iter().filter(|one| one.writer == writer);
-    let gone: Vec<_> = own
+    let removed: Vec<_> = own
         .filter(|one| !names.contains(one.key.as_str()))
         .collect();
-    let domains: Vec<(DocumentKey, u64)> = gone
+    let domains: Vec<(DocumentKey, u64)> = removed
         .iter()
         .filter_map(|one| Some((one.key.parse::<DocumentKey>().ok()?, one.generation)))
         .filter(|(key, _)| key.kind == DocumentKind::RelayDomain)
@@ -149,7 +154,7 @@ async fn find_removed(
             retired.extend(body.and_then(|body| retire(key, generation, body, now_ms).ok()));
         }
     }
-    let keys = gone.into_iter().map(|one| one.key.clone()).collect();
+    let keys = removed.into_iter().map(|one| one.key.clone()).collect();
     Ok(RemovedDocuments { keys, retired })
 }
 
@@ -171,25 +176,27 @@ impl RemovedDocuments {
         declared: Vec<ConfigDocument>,
         needed: impl Fn(&DocumentKey) -> bool,
     ) -> PutChange {
-        let stays: Vec<&RetiredDomain> = self
+        let retained: Vec<&RetiredDomain> = self
             .retired
             .iter()
             .filter(|one| needed(&one.document.key))
             .collect();
-        let own = stays.iter().map(|one| one.document.key.clone());
+        let own = retained.iter().map(|one| one.document.key.clone());
         let live = declared.iter().filter_map(|one| one.key.parse().ok());
         let domains: Vec<DocumentKey> = live.chain(own).collect();
         let is_kept = |text: &String| {
             let key = text.parse::<DocumentKey>().ok();
-            let of = key.as_ref().and_then(|key| domain_of_key(key, &domains));
-            stays.iter().any(|one| {
+            let owning_domain = key.as_ref().and_then(|key| domain_of_key(key, &domains));
+            retained.iter().any(|one| {
                 let domain = &one.document.key;
-                let is_its = |key: &DocumentKey| key == domain || one.credentials.contains(key);
-                key.as_ref().is_some_and(is_its) || one.signs && of == Some(domain)
+                let belongs_to_domain =
+                    |key: &DocumentKey| key == domain || one.credentials.contains(key);
+                key.as_ref().is_some_and(belongs_to_domain)
+                    || one.signs && owning_domain == Some(domain)
             })
         };
         let deletes = self.keys.iter().filter(|key| !is_kept(key)).cloned();
-        let documents = stays.iter().map(|one| to_wire(&one.document));
+        let documents = retained.iter().map(|one| to_wire(&one.document));
         PutChange {
             deletes: deletes.collect(),
             // Retired domains come first, so that a domain changing owner is released before it is
@@ -221,7 +228,7 @@ mod tests {
             let key = former.key.parse().expect("a key");
             retire(key, 0, &former.body, 7).expect("it is read")
         });
-        let gone = RemovedDocuments {
+        let removed = RemovedDocuments {
             keys: [
                 "Credential/default/old",
                 "Credential/default/shop",
@@ -235,9 +242,9 @@ mod tests {
             .into(),
             retired: retired.into(),
         };
-        let first = gone.change(documents("next"), |_| true);
+        let first = removed.change(documents("next"), |_| true);
         assert_eq!(first.deletes, ["RelayCluster/default/postroad"]);
-        let last = gone.change(documents("next"), |key| key.name == "shop");
+        let last = removed.change(documents("next"), |key| key.name == "shop");
         let deletes = [
             "Credential/default/old",
             "DkimKey/default/old-s1",

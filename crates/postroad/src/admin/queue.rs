@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use util::clock::unix_ms;
 
 use super::names::{self, Selection};
-use super::table::{plain, table};
+use super::table::{sanitize, table};
 use super::{connect, item, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Filter, MessageSelector, Output, QueueCommand};
 
-pub mod act;
+pub mod action;
 pub mod content;
-pub mod marked;
+pub mod pending_action;
 mod show;
 
 /// Runs a `postroad queue` subcommand.
@@ -24,11 +24,11 @@ pub async fn run(command: QueueCommand) -> Result<(), Failure> {
         QueueCommand::Summary(settings) => summary(settings).await,
         QueueCommand::List(settings) => list(settings).await,
         QueueCommand::Show(settings) => show::run(settings).await,
-        QueueCommand::Hold(settings) => act::run(AdminAction::Hold, settings).await,
-        QueueCommand::Release(settings) => act::run(AdminAction::Release, settings).await,
-        QueueCommand::Retry(settings) => act::run(AdminAction::Retry, settings).await,
+        QueueCommand::Hold(settings) => action::run(AdminAction::Hold, settings).await,
+        QueueCommand::Release(settings) => action::run(AdminAction::Release, settings).await,
+        QueueCommand::Retry(settings) => action::run(AdminAction::Retry, settings).await,
         QueueCommand::Salvage(settings) => super::salvage::run(&settings),
-        QueueCommand::Drop(settings) => act::run(AdminAction::Drop, settings).await,
+        QueueCommand::Drop(settings) => action::run(AdminAction::Drop, settings).await,
     }
 }
 
@@ -62,7 +62,7 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
             .iter()
             .map(|d| {
                 vec![
-                    plain(&d.destination),
+                    sanitize(&d.destination),
                     d.waiting.to_string(),
                     d.leased.to_string(),
                     d.held.to_string(),
@@ -157,7 +157,7 @@ async fn find(
             destination: filter.destination.as_deref(),
             ..Selection::default()
         };
-        names::warn(client, selection).await;
+        names::warn_about_unknown_names(client, selection).await;
     }
     let more = items.len() > limit;
     items.truncate(limit);

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal};
 
 use proto::v1::ConfigDocument;
 
-use super::table::plain;
+use super::table::sanitize;
 use crate::failure::Failure;
 
 /// Maximum documents listed before the prompt.
@@ -21,7 +21,7 @@ pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Re
         return Ok(());
     }
     for key in removed.iter().take(SHOWN_MAX) {
-        eprintln!("removes {}", plain(key));
+        eprintln!("removes {}", sanitize(key));
     }
     if removed.len() > SHOWN_MAX {
         eprintln!("removes {} more", removed.len() - SHOWN_MAX);

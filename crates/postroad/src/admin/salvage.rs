@@ -17,7 +17,7 @@ use crate::settings::Salvage;
 /// Scratch directory for copies of the metadata. Removed at the end.
 const WORK_DIR: &str = ".work";
 
-/// The results of a salvage run.
+/// The counts and losses of a `postroad queue salvage` run.
 #[derive(Default)]
 struct SalvageResults {
     written: u64,
@@ -35,7 +35,7 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
             settings.data.display()
         )));
     }
-    private::new_directory(out)?;
+    private::create_private_dir(out)?;
     if fs::read_dir(out)
         .map_err(|e| path_error(out, e))?
         .next()
@@ -91,7 +91,7 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
 impl SalvageResults {
     fn save_message(&mut self, out: &Path, message: SalvagedMessage) -> Result<(), SalvageError> {
         let mut envelope = envelope(&message);
-        match &message.body {
+        match &message.read_body {
             Ok(body) => {
                 write(&out.join(format!("{}.eml", message.id)), body)?;
                 self.written += 1;
@@ -109,7 +109,7 @@ impl SalvageResults {
 fn envelope(found: &SalvagedMessage) -> Value {
     let message = &found.message;
     let items: Vec<Value> = found
-        .items
+        .read_items
         .iter()
         .map(|(id, item, recipients)| {
             let recipients: Vec<Value> = recipients
@@ -133,7 +133,7 @@ fn envelope(found: &SalvagedMessage) -> Value {
         "message": found.id.to_string(), "tenant": &*message.tenant, "class": &*message.class,
         "return_path": &*message.return_path, "arrived_ms": message.arrived.0, "expires_ms": message.expires.0,
         "size": message.size, "digest": format!("{:?}", message.digest), "eight_bit": message.eight_bit,
-        "smtputf8": message.smtputf8, "is_report": message.is_report, "items": items,
+        "smtputf8": message.smtputf8, "is_report": message.is_dsn, "items": items,
     })
 }
 

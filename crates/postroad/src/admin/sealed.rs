@@ -6,12 +6,12 @@ use std::time::Duration;
 use prost::Message;
 use resource::encode::{self, ResourceId};
 use resource::seal::{SealContext, SealingKeys, SecretBody};
-use resource::{Compiled, Document};
+use resource::{CompiledResources, Document};
 use rpc::QueueClient;
 
 use super::key_files;
 use crate::failure::Failure;
-use crate::secret_files::{LoadedSecrets, Secrets};
+use crate::secret_files::{LoadedSecrets, SecretReader};
 use crate::settings::Apply;
 
 /// Timeout for getting the cluster id from the queue.
@@ -22,10 +22,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Errors
 /// Exit code 1, listing each unusable file and its problem. Exit code 3 if the queue is
 /// unreachable.
-pub async fn secrets(
+pub async fn seal_secrets(
     client: &QueueClient,
     settings: &Apply,
-    compiled: &mut Compiled,
+    compiled: &mut CompiledResources,
 ) -> Result<Vec<Document>, Failure> {
     if compiled.keys.is_empty()
         && compiled.credentials.is_empty()
@@ -39,7 +39,7 @@ pub async fn secrets(
     let dir = &settings.files;
     // Salt with the cluster id, so that the same passwords yield the same documents and nodes
     // receive only real changes.
-    let found = Secrets::new(dir, view.cluster_id()).read(compiled);
+    let found = SecretReader::new(dir, view.cluster_id()).read(compiled);
     if !found.faults.is_empty() {
         return Err(Failure::Failed(found.faults.join("\n")));
     }
@@ -49,7 +49,8 @@ pub async fn secrets(
             name: &file.secret_name,
             generation: 0,
         };
-        // Edges receive the applied pool and learn from it which bundle is the pool's.
+        // Do not flag the bundle as the pool's: edge nodes receive the applied pool config, which
+        // names its bundle.
         let document = |bundle| encode::ca_bundle(named, bundle, false);
         compiled
             .documents
@@ -61,7 +62,7 @@ pub async fn secrets(
     let sealing = key_files::sealing_keys(settings)?;
     let mut sealed = key_files::seal(dir, &compiled.keys, &sealing, view.cluster_id())?;
     sealed.extend(credentials(&found, &sealing, view.cluster_id())?);
-    let (newest, cluster_id) = key_files::sealing(&sealing, view.cluster_id())?;
+    let (newest, cluster_id) = key_files::current_sealing_key(&sealing, view.cluster_id())?;
     for sink in &compiled.sinks {
         sealed.extend(
             sink.secrets
@@ -77,7 +78,7 @@ fn credentials(
     sealing: &SealingKeys,
     cluster_id: &[u8],
 ) -> Result<Vec<Document>, Failure> {
-    let (newest, cluster_id) = key_files::sealing(sealing, cluster_id)?;
+    let (newest, cluster_id) = key_files::current_sealing_key(sealing, cluster_id)?;
     let documents = found.credentials.iter().map(|((namespace, name), login)| {
         let secret = SecretBody {
             username: login.username.clone().unwrap_or_default(),
@@ -88,13 +89,13 @@ fn credentials(
             refresh_token: (login.refresh_token.as_ref())
                 .map_or_else(String::new, |token| token.expose().into()),
         };
-        let bound = SealContext::credential(cluster_id, namespace, name);
+        let context = SealContext::credential(cluster_id, namespace, name);
         let named = ResourceId {
             namespace,
             name,
             generation: 0,
         };
-        encode::credential(named, newest.seal(bound, &secret.encode_to_vec()))
+        encode::credential(named, newest.seal(context, &secret.encode_to_vec()))
     });
     Ok(documents.collect())
 }

@@ -16,17 +16,17 @@ use smtp::client::{
 };
 use util::clock::unix_ms;
 
-use super::table::plain;
-use super::{password, reach};
+use super::table::sanitize;
+use super::{password, smtp_connect};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::{role, settings};
-use stream::{Stream, Tls};
+use stream::{Stream, TlsSettings};
 
-/// Size of the socket read buffer.
+/// Size of the socket read buffer, in bytes.
 const READ_BYTES: usize = 4096;
-/// Maximum size of a message on standard input: twice an edge's largest configurable limit, so that
-/// rejection can be tested.
+/// Maximum bytes of a message on standard input: twice an edge node's largest configurable limit,
+/// so that rejection can be tested.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// Sends the message and prints the server's replies.
@@ -42,7 +42,7 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
     let host = role::hostname(settings.hostname.as_deref())?;
     let envelope = envelope(settings)?;
     let content = match settings.stdin {
-        true => crlf(&read_stdin()?),
+        true => normalize_to_crlf(&read_stdin()?),
         false => default_message(settings, &host),
     };
     let recipients = envelope.recipients.clone();
@@ -60,22 +60,22 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
         config.tls = client::Tls::Required;
     }
     let server = &settings.server;
-    let reached = reach::connect(server)?;
-    let tls = Tls::new(server, &reached.socket, settings.login.tls_ca.as_deref())?;
-    let mut stream = Stream::Clear(reached.socket);
-    if reached.implicit_tls {
+    let connection = smtp_connect::connect(server)?;
+    let tls = TlsSettings::new(server, &connection.socket, settings.login.tls_ca.as_deref())?;
+    let mut stream = Stream::Clear(connection.socket);
+    if connection.implicit_tls {
         let secured = stream.into_tls(&tls);
         stream = secured.map_err(|reason| Failure::Unreachable(format!("{server}: {reason}")))?;
     }
     let outcome = run_session(config, stream, &tls, transaction, content.into());
-    let outcome = outcome.map_err(|ended| {
-        let text = format!("{server}: {}", ended.text);
-        match ended.is_auth_failure {
+    let outcome = outcome.map_err(|error| {
+        let text = format!("{server}: {}", error.text);
+        match error.is_auth_failure {
             true => Failure::Failed(text),
             false => Failure::Unreachable(text),
         }
     })?;
-    report(&recipients, &outcome)
+    print_results(&recipients, &outcome)
 }
 
 /// Submits an ASCII message to a listener of this process, without TLS or a login. It blocks.
@@ -84,17 +84,17 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
 /// The session fails, or a recipient is refused.
 pub fn submit(server: SocketAddr, envelope: Envelope, content: Bytes) -> Result<(), Failure> {
     let socket = TcpStream::connect(server).map_err(Failure::failed)?;
-    let tls = Tls::new(&server.to_string(), &socket, None)?;
+    let tls = TlsSettings::new(&server.to_string(), &socket, None)?;
     let config = Config::new(message::Host::Domain(message::Domain::localhost()));
     let transaction = Transaction {
         envelope,
         size: content.len() as u64,
     };
     let outcome = run_session(config, Stream::Clear(socket), &tls, transaction, content)
-        .map_err(|ended| Failure::Failed(ended.text))?;
+        .map_err(|error| Failure::Failed(error.text))?;
     let mut results = outcome.recipients.iter();
     match results.find(|result| result.verdict != Verdict::Delivered) {
-        Some(refused) => Err(Failure::Failed(plain(&refused.text))),
+        Some(refused) => Err(Failure::Failed(sanitize(&refused.text))),
         None => Ok(()),
     }
 }
@@ -103,7 +103,7 @@ fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure
     let login = &settings.login;
     Ok(match (&login.token_file, login.user.clone()) {
         (Some(file), username) => Some(Credentials::Token {
-            // The token names the account.
+            // The user name is only a placeholder, because the token identifies the account.
             username: username.unwrap_or_else(|| "token".into()),
             token: keys::read_text(file)
                 .map_err(Failure::failed)?
@@ -153,8 +153,9 @@ fn mailbox(text: &str) -> Result<Mailbox, Failure> {
         .strip_prefix('<')
         .and_then(|rest| rest.strip_suffix('>'))
         .unwrap_or(text);
-    Mailbox::parse(bare, true)
-        .map_err(|error| Failure::usage(format!("`{}` is no mail address: {error}", plain(text))))
+    Mailbox::parse(bare, true).map_err(|error| {
+        Failure::usage(format!("`{}` is no mail address: {error}", sanitize(text)))
+    })
 }
 
 fn default_message(settings: &settings::Send, host: &message::Domain) -> Vec<u8> {
@@ -167,7 +168,7 @@ fn default_message(settings: &settings::Send, host: &message::Domain) -> Vec<u8>
         "From: <{from}>\r\nTo: {}\r\nSubject: {}\r\nDate: {}\r\nMessage-ID: <{now}.{:016x}@{host}>\r\n\r\n\
          This is a test message, sent by `postroad send`.\r\n",
         settings.to.join(", "),
-        plain(&settings.subject),
+        sanitize(&settings.subject),
         message::time::date(now),
         rand::random::<u64>(),
     )
@@ -181,7 +182,7 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
 }
 
 /// Converts line endings to CRLF, as SMTP requires (RFC 5321 section 2.3.8).
-fn crlf(text: &[u8]) -> Vec<u8> {
+fn normalize_to_crlf(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + text.len() / 32);
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let end = line.strip_suffix(b"\n").unwrap_or(line);
@@ -199,7 +200,7 @@ fn crlf(text: &[u8]) -> Vec<u8> {
 fn run_session(
     config: Config,
     mut stream: Stream,
-    tls: &Tls,
+    tls: &TlsSettings,
     transaction: Transaction,
     content: Bytes,
 ) -> Result<Outcome, SessionError> {
@@ -241,7 +242,7 @@ fn run_session(
                 // Prefer the server's reply, whose code can be looked up in its manual.
                 let reply = failure.reply.as_ref().map(ToString::to_string);
                 return Err(SessionError {
-                    text: plain(&reply.unwrap_or(failure.text)),
+                    text: sanitize(&reply.unwrap_or(failure.text)),
                     is_auth_failure: failure.stage == Stage::Auth,
                 });
             }
@@ -254,7 +255,7 @@ fn run_session(
                 return outcome.ok_or_else(|| "closed the connection".to_owned().into());
             }
             Output::Wait(until) => {
-                // The timeout must not be zero.
+                // Wait at least 1 ms, because a socket read timeout must not be zero.
                 let left = until
                     .saturating_duration_since(Instant::now())
                     .max(Duration::from_millis(1));
@@ -281,12 +282,12 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-fn report(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
+fn print_results(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
     let mut refused = 0;
     for (recipient, result) in recipients.iter().zip(&outcome.recipients) {
         let reply_text = match &result.reply {
-            Some(reply) => plain(&reply.to_string()),
-            None => plain(&result.text),
+            Some(reply) => sanitize(&reply.to_string()),
+            None => sanitize(&result.text),
         };
         let verdict = match result.verdict {
             Verdict::Delivered => "accepted",
@@ -321,7 +322,6 @@ mod tests {
 
     use super::*;
 
-    /// Writes must time out.
     #[test]
     fn write_times_out_when_server_stops_reading() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -341,12 +341,12 @@ mod tests {
         config.timeouts.block = Duration::from_millis(200);
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope.recipients.push(mailbox("b@mx.example").unwrap());
-        // Larger than both sockets' buffers together.
+        // Make the message larger than both sockets' buffers together, so that the write blocks.
         let content = b"The quick brown fox jumps over the lazy dog.\r\n".repeat(1 << 20);
         let size = content.len() as u64;
         let transaction = Transaction { envelope, size };
         let began = Instant::now();
-        let tls = Tls::new("localhost", &socket, None).unwrap();
+        let tls = TlsSettings::new("localhost", &socket, None).unwrap();
         let stream = Stream::Clear(socket);
         let outcome = run_session(config, stream, &tls, transaction, content.into()).unwrap();
         assert!(began.elapsed() < Duration::from_secs(60));
@@ -359,8 +359,8 @@ mod tests {
 
     #[test]
     fn line_endings_are_normalized_to_crlf() {
-        assert_eq!(crlf(b"a\nb\r\nc"), b"a\r\nb\r\nc\r\n");
-        assert_eq!(crlf(b""), b"");
-        assert_eq!(crlf(b"\n.\n"), b"\r\n.\r\n");
+        assert_eq!(normalize_to_crlf(b"a\nb\r\nc"), b"a\r\nb\r\nc\r\n");
+        assert_eq!(normalize_to_crlf(b""), b"");
+        assert_eq!(normalize_to_crlf(b"\n.\n"), b"\r\n.\r\n");
     }
 }

@@ -16,35 +16,36 @@ use webhook::stored::{
     StoredRecord, delete, put,
 };
 
-use super::table::{from_now, plain, table, truncate_text};
+use super::table::{format_relative_time, sanitize, table, truncate_text};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 
 /// How long to retry looking up a webhook's name, because it may have just been declared.
-const NAME_WAIT: Duration = Duration::from_secs(5);
-/// How long a command waits for a delivery node: enough for a takeover and a slow receiver.
+const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a command waits for a delivery node's response: enough for another node to take over
+/// the webhook lease, and for a slow receiver.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Interval between polls of a record.
-const POLL: Duration = Duration::from_millis(250);
+/// Interval between polls of the queue for a webhook's cursor or a request's response.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Lifetime of a request record left by an interrupted command. Allows for some clock skew.
-const REQUEST_LIFE_MS: u64 = 600_000;
+const REQUEST_TTL_MS: u64 = 600_000;
 /// Maximum characters of a response in a table. JSON has the full text.
 const RESPONSE_CHARS_MAX: usize = 100;
 
-/// Runs one of the commands.
+/// Runs a `postroad sink` subcommand.
 pub async fn run(command: SinkCommand) -> Result<(), Failure> {
     match command {
         SinkCommand::List { connection, output } => {
             list::run(&shards(&connection).await?, output).await
         }
         SinkCommand::Test(sink) => {
-            let (shards, name) = find(&sink).await?;
+            let (shards, name) = resolve_webhook(&sink).await?;
             let answer = send_request(&shards[0], &name, Action::Test(())).await?;
             println!(
                 "{name}: {} sent a test event; {}",
-                plain(&answer.node),
-                plain(&answer.text)
+                sanitize(&answer.node),
+                sanitize(&answer.text)
             );
             Ok(())
         }
@@ -56,9 +57,9 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
                     "--since lies in the future; give a time in the past, such as 2h",
                 ));
             }
-            let (shards, name) = find(&sink).await?;
+            let (shards, name) = resolve_webhook(&sink).await?;
             send_request_to_all(&shards, &name, Action::Replay(since_ms)).await?;
-            let since = from_now(since_ms, now);
+            let since = format_relative_time(since_ms, now);
             println!(
                 "{name}: the events since {since} will be sent again; `postroad sink list` shows the progress"
             );
@@ -69,11 +70,11 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
 }
 
 async fn shards(connection: &Connection) -> Result<Vec<Shard>, Failure> {
-    shards_of(&connect(connection)?).await
+    webhook_shards(&connect(connection)?).await
 }
 
 /// Returns all shards. Fails if the queue's storage format does not support webhooks.
-pub async fn shards_of(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
+pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
     let shards = Shard::all(queue).await?;
     if !queue.records().available() {
         return Err(Failure::failed(
@@ -84,7 +85,7 @@ pub async fn shards_of(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
 }
 
 /// Returns the shards and the webhook's full name.
-async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
+async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
     let shards = shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));
     loop {
@@ -97,9 +98,9 @@ async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
             .collect();
         match names[..] {
             [name] => return Ok((shards, name.to_owned())),
-            [] if began.elapsed() < NAME_WAIT => sleep(POLL).await,
+            [] if began.elapsed() < NAME_LOOKUP_TIMEOUT => sleep(POLL_INTERVAL).await,
             [] => {
-                let name = plain(&sink.name);
+                let name = sanitize(&sink.name);
                 return Err(Failure::Failed(format!(
                     "no delivery node has started a sink named {name}; `postroad sink list` shows the sinks"
                 )));
@@ -123,22 +124,22 @@ pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<A
         answer: None,
     };
     shard
-        .write(put(&key, &request, unix_ms() + REQUEST_LIFE_MS))
+        .write(put(&key, &request, unix_ms() + REQUEST_TTL_MS))
         .await?;
     let (began, mut answer) = (Instant::now(), None);
     while answer.is_none() && began.elapsed() < RESPONSE_TIMEOUT {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let found = shard.get::<Request>(&key).await?;
         let found = found.ok_or_else(|| {
             Failure::failed("the request expired early; check this machine's clock")
         })?;
         answer = found.value.answer;
     }
-    // If this fails, the record expires.
+    // Ignore a failure to delete the request record, because it expires anyway.
     let _ = shard.write(delete(&key)).await;
     match answer {
         Some(answer) if answer.ok => Ok(answer),
-        Some(Answer { node, text, .. }) => Err(Failure::Failed(plain(&format!(
+        Some(Answer { node, text, .. }) => Err(Failure::Failed(sanitize(&format!(
             "{sink}, on {node}: {text}"
         )))),
         None => Err(Failure::Unreachable(format!(
@@ -162,7 +163,7 @@ pub async fn send_request_to_all(
 pub type ShardDeadLetter<'a> = (&'a Shard, StoredRecord<DeadLetter>);
 
 /// Returns a webhook's dead letters, oldest first.
-pub async fn letters<'a>(
+pub async fn list_dead_letters<'a>(
     shards: &'a [Shard],
     sink: &str,
 ) -> Result<Vec<ShardDeadLetter<'a>>, Failure> {
@@ -176,12 +177,12 @@ pub async fn letters<'a>(
 }
 
 async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
-    let (shards, name) = find(&settings.sink).await?;
-    let found = letters(&shards, &name).await?;
+    let (shards, name) = resolve_webhook(&settings.sink).await?;
+    let found = list_dead_letters(&shards, &name).await?;
     let count = found.len();
     if settings.redeliver {
         let result = send_request_to_all(&shards, &name, Action::Redeliver(())).await;
-        let left = letters(&shards, &name).await?;
+        let left = list_dead_letters(&shards, &name).await?;
         let left: BTreeSet<_> = left
             .iter()
             .map(|(shard, letter)| (shard.number, &letter.key))
@@ -210,9 +211,9 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
             event.id.to_string(),
             event.kind.to_string(),
             event.message.to_string(),
-            plain(&event.recipient),
-            from_now(letter.time_ms, unix_ms()),
-            truncate_text(&plain(&letter.response), RESPONSE_CHARS_MAX),
+            sanitize(&event.recipient),
+            format_relative_time(letter.time_ms, unix_ms()),
+            truncate_text(&sanitize(&letter.response), RESPONSE_CHARS_MAX),
         ]);
     }
     match settings.output {

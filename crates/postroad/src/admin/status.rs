@@ -7,8 +7,8 @@ use proto::v1::{ConfigNode, NodeStatus, RejectedDocument};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 
-use super::config::rejection;
-use super::table::{plain, size, table};
+use super::config::describe_rejection;
+use super::table::{format_size, sanitize, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::first_start;
@@ -16,11 +16,11 @@ use crate::settings::{self, Output};
 
 type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 
-/// How long to wait for leader addresses. A node in a new cluster learns its leaders before their
-/// addresses, which the control group sends twice a second.
-const ADDRESSES_WAIT: Duration = Duration::from_secs(2);
+/// How long to wait for the addresses of shard leaders. A node in a new cluster learns its leaders
+/// before their addresses, which the control Raft group sends twice a second.
+const LEADER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the control group's leader to list the config that nodes rejected.
-const CONFIG_WAIT: Duration = Duration::from_secs(3);
+const CONFIG_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Queries every queue node and prints its status.
 ///
@@ -55,7 +55,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
                 println!("\nconfiguration rejected:");
             }
             for (node, one) in rejected {
-                println!("  {}", rejection(node, one));
+                println!("  {}", describe_rejection(node, one));
             }
         }
     }
@@ -77,7 +77,7 @@ async fn config_nodes(client: &QueueClient, responses: &[NodeStatusResult]) -> V
     if !has_control_leader(responses) {
         return Vec::new();
     }
-    match tokio::time::timeout(CONFIG_WAIT, client.config().writers_and_nodes()).await {
+    match tokio::time::timeout(CONFIG_STATUS_TIMEOUT, client.config().writers_and_nodes()).await {
         Ok(Ok(view)) => view.nodes,
         _ => {
             eprintln!(
@@ -109,14 +109,14 @@ pub struct Health {
 /// # Errors
 /// No node responds, or the caller lacks permission.
 pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Failure> {
-    // Waits for the first topology.
+    // Wait until the client has received the cluster topology.
     client.history().shards().await?;
     let view = client.topology().borrow().clone();
     let addresses: Vec<String> = view.nodes().values().cloned().collect();
     let statuses = addresses.into_iter().map(|address| async move {
         let status = tokio::time::timeout(wait, client.admin().status(&address)).await;
         let status = status.unwrap_or_else(|_| {
-            Err(CallError::GaveUp {
+            Err(CallError::TimedOut {
                 seconds: wait.as_secs(),
                 last: "timed out".into(),
             })
@@ -128,10 +128,10 @@ pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Fail
     let (responses, config) =
         futures::future::join(futures::future::join_all(statuses), config).await;
     let nodes = config.ok().and_then(Result::ok).map(|view| view.nodes);
-    assess(&responses, &nodes.unwrap_or_default())
+    assess_health(&responses, &nodes.unwrap_or_default())
 }
 
-fn assess(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Health, Failure> {
+fn assess_health(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Health, Failure> {
     if let Some((_, Err(error))) = responses.first()
         && responses.iter().all(|(_, status)| status.is_err())
     {
@@ -155,7 +155,7 @@ fn assess(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Healt
     }
     for node in config {
         for rejected in &node.rejected {
-            let text = rejection(node, rejected);
+            let text = describe_rejection(node, rejected);
             problems.push(format!("{text}; correct the resource"));
         }
     }
@@ -165,13 +165,13 @@ fn assess(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Healt
 
 async fn query_nodes(client: &QueueClient) -> Vec<NodeStatusResult> {
     let responses = client.admin().statuses().await;
-    let unasked = unqueried_leaders(&responses);
-    if unasked.is_empty() {
+    let unqueried = unqueried_leaders(&responses);
+    if unqueried.is_empty() {
         return responses;
     }
     let mut topology = client.topology();
-    let listed = topology.wait_for(|view| unasked.iter().all(|n| view.nodes().contains_key(n)));
-    let _ = tokio::time::timeout(ADDRESSES_WAIT, listed).await;
+    let listed = topology.wait_for(|view| unqueried.iter().all(|n| view.nodes().contains_key(n)));
+    let _ = tokio::time::timeout(LEADER_ADDRESSES_TIMEOUT, listed).await;
     client.admin().statuses().await
 }
 
@@ -255,7 +255,7 @@ fn row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
         Err(error) => {
             let mut row = vec![String::from("?"), address.clone()];
             row.extend(["", "", "", "", ""].map(String::from));
-            row.push(plain(&error.to_string()));
+            row.push(sanitize(&error.to_string()));
             return row;
         }
     };
@@ -265,19 +265,23 @@ fn row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
         ("", false) if is_rejected => "running; configuration rejected (see below)".into(),
         ("", false) => "ok".into(),
         ("", true) => "disk full".into(),
-        (reason, _) => format!("stopped: {}", plain(reason)),
+        (reason, _) => format!("stopped: {}", sanitize(reason)),
     };
     vec![
         status.node.to_string(),
         address.clone(),
-        plain(&status.version),
+        sanitize(&status.version),
         leads.to_string(),
         (status.groups.len() - leads).to_string(),
-        format!("{} of {}", size(disk.used_bytes), size(disk.limit_bytes)),
         format!(
             "{} of {}",
-            size(disk.live_bytes),
-            size(disk.live_bytes + disk.dead_bytes)
+            format_size(disk.used_bytes),
+            format_size(disk.limit_bytes)
+        ),
+        format!(
+            "{} of {}",
+            format_size(disk.live_bytes),
+            format_size(disk.live_bytes + disk.dead_bytes)
         ),
         state,
     ]
@@ -334,23 +338,23 @@ fn check_availability(responses: &[NodeStatusResult]) -> Result<(), Failure> {
     for group in answered.iter().flat_map(|status| &status.groups) {
         *led.entry(group.group).or_default() |= group.role == "Leader";
     }
-    let without: Vec<String> = led
+    let leaderless: Vec<String> = led
         .iter()
         .filter(|(_, led)| !**led)
         .map(|(group, _)| group_name(*group))
         .collect();
-    if !without.is_empty() {
+    if !leaderless.is_empty() {
         return Err(Failure::Failed(format!(
             "without a leader: {}; a majority of their replicas must run",
-            without.join(", ")
+            leaderless.join(", ")
         )));
     }
-    let silent = responses.len() - answered.len();
+    let unresponsive = responses.len() - answered.len();
     let stopped = answered
         .iter()
         .filter(|s| s.disk.as_ref().is_some_and(|d| !d.stopped.is_empty()))
         .count();
-    match silent + stopped {
+    match unresponsive + stopped {
         0 => Ok(()),
         some => Err(Failure::Failed(format!(
             "{some} of {} queue nodes do not take part; the queue works without them, but bears fewer failures",
@@ -365,7 +369,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(node: u64, leaders: &[u64]) -> NodeStatusResult {
+    fn node_status(node: u64, leaders: &[u64]) -> NodeStatusResult {
         let group = |leader: &u64| GroupStatus {
             leader_node: *leader,
             ..GroupStatus::default()
@@ -382,25 +386,33 @@ mod tests {
     fn rejection_is_an_error_and_unresponsive_node_is_a_problem() {
         let failing = |error| ("node-1:7100".to_owned(), Err(error));
         let refused = failing(CallError::Declined { text: "no".into() });
-        assert_eq!(assess(&[refused], &[]).err(), Some(Failure::failed("no")));
-        let silent = failing(CallError::GaveUp {
+        assert_eq!(
+            assess_health(&[refused], &[]).err(),
+            Some(Failure::failed("no"))
+        );
+        let unresponsive = failing(CallError::TimedOut {
             seconds: 2,
             last: "timed out".into(),
         });
-        let health = assess(&[silent, answer(2, &[])], &[]).unwrap();
+        let health = assess_health(&[unresponsive, node_status(2, &[])], &[]).unwrap();
         assert_eq!((health.nodes.len(), health.problems.len()), (2, 1));
-        assert!(assess(&[answer(2, &[])], &[]).unwrap().problems.is_empty());
+        assert!(
+            assess_health(&[node_status(2, &[])], &[])
+                .unwrap()
+                .problems
+                .is_empty()
+        );
     }
 
     #[test]
     fn waits_for_unqueried_leader_but_not_for_one_that_is_down() {
-        assert_eq!(unqueried_leaders(&[answer(3, &[1, 0, 3])]), [1]);
-        assert!(unqueried_leaders(&[answer(3, &[1]), answer(1, &[1])]).is_empty());
-        let silent = CallError::GaveUp {
+        assert_eq!(unqueried_leaders(&[node_status(3, &[1, 0, 3])]), [1]);
+        assert!(unqueried_leaders(&[node_status(3, &[1]), node_status(1, &[1])]).is_empty());
+        let unresponsive = CallError::TimedOut {
             seconds: 5,
             last: "connection refused".into(),
         };
-        let down = ("node-1:7100".to_owned(), Err(silent));
-        assert!(unqueried_leaders(&[answer(3, &[1]), down]).is_empty());
+        let down = ("node-1:7100".to_owned(), Err(unresponsive));
+        assert!(unqueried_leaders(&[node_status(3, &[1]), down]).is_empty());
     }
 }

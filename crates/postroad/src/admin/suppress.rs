@@ -3,14 +3,14 @@
 use rpc::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use suppression::{
-    Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, file, format_time, normalize_address,
-    normalize_tenant,
+    Cause, DAY_MS, Entry, SuppressionTable, TEXT_BYTES_MAX, clean_text, file, format_time,
+    normalize_address, normalize_tenant,
 };
 use util::clock::unix_ms;
 
 use super::progress::Progress;
-use super::suppress_check::{ClusterConfigStatus, names, warn_of_patterns};
-use super::table::{plain, table, truncate_text};
+use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
+use super::table::{sanitize, table, truncate_text};
 use super::{connect, print_json, suppress_file};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -21,7 +21,8 @@ use crate::settings::suppress::{
 /// Maximum characters of a note in a table. JSON and CSV have the full text.
 const NOTE_CHARS_MAX: usize = 60;
 
-/// Entries between two updates of the progress line: enough for large writes to each shard.
+/// Number of suppression entries imported between updates of the progress line: enough for large
+/// writes to each shard.
 const STEP_ENTRIES: usize = 20_000;
 
 /// Runs a `postroad suppress` subcommand.
@@ -71,7 +72,7 @@ async fn list(flags: List) -> Result<(), Failure> {
     if entries.is_empty() {
         ClusterConfigStatus::fetch(&client)
             .await
-            .warn_of_unknown(tenant);
+            .warn_about_unknown_tenants(tenant);
     }
     let more = entries.len() > limit;
     entries.truncate(limit);
@@ -124,7 +125,7 @@ async fn add(flags: Add) -> Result<(), Failure> {
 
 /// Adds or replaces entries, unless a delivery node would ignore one of them.
 pub async fn put_all(client: &QueueClient, entries: &[Entry]) -> Result<(), Failure> {
-    let lists = Table::open(client).await?;
+    let lists = SuppressionTable::open(client).await?;
     ClusterConfigStatus::fetch(client).await.verify(entries)?;
     for entry in entries {
         lists.put(entry).await?;
@@ -146,14 +147,14 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     if removed.is_empty() {
         ClusterConfigStatus::fetch(&client)
             .await
-            .warn_of_unknown([tenant.as_str()]);
+            .warn_about_unknown_tenants([tenant.as_str()]);
     }
     for address in &addresses {
         if let Some(entry) = lists.get(&tenant, address).await? {
             eprintln!(
                 "postroad: warning: {} is still suppressed by the entry '{}'; remove that one too",
-                plain(address),
-                plain(&entry.address)
+                sanitize(address),
+                sanitize(&entry.address)
             );
         }
     }
@@ -167,7 +168,7 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     for address in missing {
         println!(
             "{} is not on the list of the tenant {tenant}.",
-            plain(address)
+            sanitize(address)
         );
     }
     Ok(())
@@ -184,7 +185,7 @@ async fn import(flags: Import) -> Result<(), Failure> {
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let expired = total - entries.len();
     let domains = entries.iter().filter(|entry| entry.is_domain());
-    let domains = names(domains.map(|entry| entry.address.as_str()));
+    let domains = format_name_list(domains.map(|entry| entry.address.as_str()));
     if !domains.is_empty() {
         eprintln!("postroad: the file suppresses whole domains: {domains}");
     }
@@ -229,7 +230,7 @@ async fn merge_with_progress(
             entry.actor.clone_from(&actor);
         }
     }
-    let lists = Table::open(client).await?;
+    let lists = SuppressionTable::open(client).await?;
     ClusterConfigStatus::fetch(client).await.verify(entries)?;
     let mut written = 0;
     for step in entries.chunks(STEP_ENTRIES) {
@@ -251,15 +252,15 @@ async fn export(flags: Export) -> Result<(), Failure> {
     if entries.is_empty() {
         ClusterConfigStatus::fetch(&client)
             .await
-            .warn_of_unknown(tenant);
+            .warn_about_unknown_tenants(tenant);
     }
     print!("{}", file::export(&entries).map_err(Failure::failed)?);
     Ok(())
 }
 
-async fn open(target: &Target) -> Result<(QueueClient, Table), Failure> {
+async fn open(target: &Target) -> Result<(QueueClient, SuppressionTable), Failure> {
     let client = connect(&target.connection)?;
-    let lists = Table::open(&client).await?;
+    let lists = SuppressionTable::open(&client).await?;
     Ok((client, lists))
 }
 
@@ -329,14 +330,14 @@ fn to_json(entries: &[Entry]) -> Vec<Value> {
 fn to_table(entries: &[Entry]) -> String {
     let row = |entry: &Entry| {
         vec![
-            plain(&entry.tenant),
-            plain(&entry.address),
+            sanitize(&entry.tenant),
+            sanitize(&entry.address),
             entry.cause.as_str().to_owned(),
             entry.event.map_or("-".to_owned(), |id| id.to_string()),
             entry.created_ms.map_or("-".to_owned(), format_time),
             entry.expires_ms.map_or("never".to_owned(), format_time),
-            plain(&entry.actor),
-            truncate_text(&plain(&entry.note), NOTE_CHARS_MAX),
+            sanitize(&entry.actor),
+            truncate_text(&sanitize(&entry.note), NOTE_CHARS_MAX),
         ]
     };
     let heading = [

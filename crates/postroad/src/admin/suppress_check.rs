@@ -8,13 +8,15 @@ use rpc::QueueClient;
 use rpc::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
 use suppression::Entry;
 
-use super::table::plain;
+use super::table::sanitize;
 use crate::failure::Failure;
 
-/// Timeout for the control group's leader. The suppression list itself works without it.
+/// Timeout for fetching the nodes' config status from the control Raft group's leader. The
+/// suppression list itself works without that leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between polls while a node has connected but not yet reported.
-const POLL: Duration = Duration::from_millis(50);
+/// Interval between polls while a delivery node has connected but not yet reported its config
+/// status.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum names listed in one message.
 const NAMES_SHOWN_MAX: usize = 10;
 
@@ -33,7 +35,7 @@ impl ClusterConfigStatus {
                 if is_complete {
                     break;
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let _ = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
@@ -41,17 +43,17 @@ impl ClusterConfigStatus {
     }
 
     /// Warns if one of the tenants has no RelayDomain.
-    pub fn warn_of_unknown<'a>(&self, tenants: impl IntoIterator<Item = &'a str>) {
+    pub fn warn_about_unknown_tenants<'a>(&self, tenants: impl IntoIterator<Item = &'a str>) {
         let Some(view) = self.0.as_ref().filter(|view| !view.tenants.is_empty()) else {
             return;
         };
         let known: BTreeSet<&str> = view.tenants.iter().map(String::as_str).collect();
         let tenants: BTreeSet<&str> = tenants.into_iter().collect();
-        let unknown = names(tenants.difference(&known).copied());
+        let unknown = format_name_list(tenants.difference(&known).copied());
         if !unknown.is_empty() {
             eprintln!(
                 "postroad: warning: no RelayDomain is declared for the tenant {unknown}, so its list matches no mail; known tenants: {}",
-                names(known.iter().copied())
+                format_name_list(known.iter().copied())
             );
         }
     }
@@ -61,7 +63,7 @@ impl ClusterConfigStatus {
     /// # Errors
     /// A delivery node would ignore one of the entries.
     pub fn verify(&self, entries: &[Entry]) -> Result<(), Failure> {
-        self.warn_of_unknown(entries.iter().map(|entry| entry.tenant.as_str()));
+        self.warn_about_unknown_tenants(entries.iter().map(|entry| entry.tenant.as_str()));
         warn_of_patterns(entries);
         if !entries.iter().any(Entry::is_domain) {
             return Ok(());
@@ -73,7 +75,7 @@ impl ClusterConfigStatus {
             return Ok(());
         };
         let old = delivery_nodes(view).filter(|node| node.feature_level < DOMAIN_SUPPRESSION_SINCE);
-        let old = names(old.map(|node| node.name.as_str()));
+        let old = format_name_list(old.map(|node| node.name.as_str()));
         if old.is_empty() {
             return Ok(());
         }
@@ -92,7 +94,7 @@ fn delivery_nodes(view: &ConfigView) -> impl Iterator<Item = &ConfigNode> {
 /// Warns of addresses that were probably meant as patterns.
 pub fn warn_of_patterns(entries: &[Entry]) {
     let addresses = entries.iter().map(|entry| entry.address.as_str());
-    let patterns = names(addresses.filter(|address| looks_like_pattern(address)));
+    let patterns = format_name_list(addresses.filter(|address| looks_like_pattern(address)));
     if !patterns.is_empty() {
         eprintln!(
             "postroad: warning: {patterns} matches only an address that is spelled exactly so; the only wildcard is '*@DOMAIN'"
@@ -107,8 +109,8 @@ fn looks_like_pattern(address: &str) -> bool {
 }
 
 /// Formats names like `a, b and 3 more`. Empty if there are none.
-pub fn names<'a>(mut all: impl Iterator<Item = &'a str>) -> String {
-    let shown: Vec<String> = all.by_ref().take(NAMES_SHOWN_MAX).map(plain).collect();
+pub fn format_name_list<'a>(mut all: impl Iterator<Item = &'a str>) -> String {
+    let shown: Vec<String> = all.by_ref().take(NAMES_SHOWN_MAX).map(sanitize).collect();
     match all.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),

@@ -6,7 +6,7 @@ use std::path::Path;
 use suppression::Cause;
 use suppression::file::{self, DateOrder, Options};
 
-use super::table::{plain, size};
+use super::table::{format_size, sanitize};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::settings::suppress::{DateOrderFlag, Import};
@@ -20,12 +20,13 @@ const INVALID_SHOWN_MAX: usize = 20;
 /// Reads and parses the file. `tenant` and `cause` are the defaults for rows without them.
 pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::Import, Failure> {
     let name = flags.file.display();
-    let fail = |text: String| Failure::Failed(format!("{name}: {}", plain(&text)));
+    let fail = |text: String| Failure::Failed(format!("{name}: {}", sanitize(&text)));
     let bytes = read_bytes(&flags.file).map_err(|error| match error {
         ReadError::Io(error) => fail(format!("the file cannot be read: {error}")),
-        ReadError::TooLarge(limit) => {
-            fail(format!("the file is larger than {}; split it", size(limit)))
-        }
+        ReadError::TooLarge(limit) => fail(format!(
+            "the file is larger than {}; split it",
+            format_size(limit)
+        )),
     })?;
     let options = Options {
         tenant,
@@ -48,7 +49,7 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
         .iter()
         .chain(found.invalid.iter().take(shown))
     {
-        eprintln!("postroad: {name}: {}", keys::redact_keys(&plain(text)));
+        eprintln!("postroad: {name}: {}", keys::redact_keys(&sanitize(text)));
     }
     if !found.invalid.is_empty() && !flags.skip_invalid {
         return Err(fail(format!(

@@ -1,7 +1,7 @@
-//! Retry, hold, release and drop.
+//! The console's queue actions: retry, hold, release and drop.
 //!
-//! A form lists its items by id, so an action touches exactly what was counted, however long the
-//! confirmation stays open.
+//! A form lists its queue items by ID, so an action affects exactly the items that were counted,
+//! however long the confirmation page stays open.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use web::{Page, Params, Tone};
 use super::Console;
 use super::flags::Flags;
 use super::items;
-use super::page::{self, capitalized, count};
-use crate::admin::queue::act::words;
-use crate::admin::queue::{item_filter, marked};
-use crate::admin::table::size;
+use super::page::{self, capitalized, pluralize};
+use crate::admin::queue::action::words;
+use crate::admin::queue::{item_filter, pending_action};
+use crate::admin::table::format_size;
 use crate::failure::Failure;
 use crate::settings::Filter;
 
@@ -35,18 +35,18 @@ pub(super) const FILTERS: [&str; 5] = ["destination", "recipient", "sender", "te
 
 /// Maximum items per action. Their ids take 300 kB in the form.
 const ITEMS_MAX: usize = 10_000;
-/// Time budget for counting the items.
+/// Time budget for counting the queue items that an action would affect.
 const COUNT_BUDGET: Duration = Duration::from_secs(2);
 /// Number of items listed on a confirmation page.
 const PREVIEW_ITEMS: usize = 10;
 
-fn action_of(params: &Params, field: &str) -> Result<AdminAction, Failure> {
+fn parse_action(params: &Params, field: &str) -> Result<AdminAction, Failure> {
     let mut all = ALL.into_iter();
     all.find(|action| params.get(field) == Some(words(*action).verb))
         .ok_or_else(|| Failure::usage("Choose an action: retry, hold, release or drop."))
 }
 
-/// The item after which a list continues.
+/// Parses the `after` query parameter: the queue item after which a listing continues.
 pub(super) fn cursor(params: &Params) -> Result<Option<ItemRef>, Failure> {
     let invalid = || Failure::usage("This link is damaged. Open the queue again.");
     let after = params.get("after");
@@ -58,17 +58,17 @@ pub(super) fn cursor(params: &Params) -> Result<Option<ItemRef>, Failure> {
 /// Shows how many items an action would touch.
 pub(super) async fn confirm(State(console): State<Console>, uri: Uri) -> Response {
     let params = Params::from_uri(&uri);
-    let action = match action_of(&params, "action") {
+    let action = match parse_action(&params, "action") {
         Ok(action) => action,
         Err(failure) => return page::respond(&console, Page::new("Queue", "/queue"), Err(failure)),
     };
     let verb = words(action).verb;
     let flags = Flags::from_params(&params, &FILTERS).positional(params.get("message"));
     let all = if flags.is_empty() { " --all" } else { "" };
-    let frame = Page::new(format!("{} mail", capitalized(verb)), "/queue")
+    let layout = Page::new(format!("{} mail", capitalized(verb)), "/queue")
         .command(flags.command(&format!("queue {verb}{all}")));
     let content = confirmation(&console, action, &params, &flags).await;
-    page::respond(&console, frame, content)
+    page::respond(&console, layout, content)
 }
 
 async fn confirmation(
@@ -81,7 +81,7 @@ async fn confirmation(
     let (named, after) = (filter.messages.first().copied(), cursor(params)?);
     let wanted = item_filter(&filter, named.as_ref());
     let search = items::find(&console.client, &wanted, after, ITEMS_MAX, COUNT_BUDGET);
-    let mut found = page::read(search).await?;
+    let mut found = page::with_read_timeout(search).await?;
     if let Some(number) = named.and_then(|named| named.item) {
         found
             .items
@@ -96,11 +96,11 @@ async fn confirmation(
     let what = format!(
         "{} {}",
         capitalized(verb),
-        count(found.items.len() as u64, "item")
+        pluralize(found.items.len() as u64, "item")
     );
     let bytes: u64 = found.items.iter().map(|one| one.size).sum();
     let question = html! {
-        p { strong { (what) "?" } " Size: " (size(bytes)) "." }
+        p { strong { (what) "?" } " Size: " (format_size(bytes)) "." }
         @if is_drop { p { "Dropped mail cannot be restored, and its senders are not notified." } }
     };
     let preview = &found.items[..found.items.len().min(PREVIEW_ITEMS)];
@@ -131,7 +131,8 @@ async fn confirmation(
     })
 }
 
-/// Renders the hidden fields with the selected items and the message whose page shows the result.
+/// Renders hidden form fields with the selected queue items and, optionally, the message whose page
+/// should show the result.
 pub(super) fn hidden_fields(chosen: &[ItemSummary], message: Option<&str>) -> Markup {
     let ids = chosen.iter().filter_map(|one| one.item.as_ref());
     let names: Vec<String> = ids.map(items::name).collect();
@@ -157,12 +158,14 @@ pub(super) async fn act(State(console): State<Console>, body: Bytes) -> Response
 
 /// Applies the action and returns the URL of the result page.
 async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
-    let (action, ids) = (action_of(params, "action")?, chosen_items(params)?);
+    let (action, ids) = (parse_action(params, "action")?, chosen_items(params)?);
     let (admin, actor) = (console.client.admin(), crate::admin::actor());
     let reason = params.get("reason").unwrap_or_default();
-    let answer = page::change(admin.act(action, ids, &actor, reason)).await?;
-    let returned = page::read(async {
-        Ok::<u32, Failure>(marked::count_done(&admin, action, &[], &answer.marked_items).await)
+    let answer = page::with_change_timeout(admin.apply_action(action, ids, &actor, reason)).await?;
+    let returned = page::with_read_timeout(async {
+        Ok::<u32, Failure>(
+            pending_action::count_done(&admin, action, &[], &answer.marked_items).await,
+        )
     });
     let returned = returned.await.unwrap_or(0);
     let path = match params.get("message").map(str::parse::<proto::Ulid>) {
@@ -178,9 +181,9 @@ async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
     ))
 }
 
-/// The result of the action that led to this page, if one did.
-pub(super) fn outcome(params: &Params) -> Markup {
-    let Ok(action) = action_of(params, "did") else {
+/// Renders a notice with the result of the queue action that redirected to this page, if any.
+pub(super) fn outcome_notice(params: &Params) -> Markup {
+    let Ok(action) = parse_action(params, "did") else {
         return html! {};
     };
     let number = |name: &str| params.get(name).and_then(|text| text.parse::<u64>().ok());
@@ -192,11 +195,11 @@ pub(super) fn outcome(params: &Params) -> Markup {
         Tone::Warn
     };
     let text = html! {
-        p { strong { (count(done, "item")) " " (words.done) "." } }
+        p { strong { (pluralize(done, "item")) " " (words.done) "." } }
         @if marked > 0 {
-            p { (count(marked, "item")) " with a delivery node: " (words.marked) "." }
+            p { (pluralize(marked, "item")) " with a delivery node: " (words.in_delivery) "." }
         }
-        @if missing > 0 { p { (count(missing, "item")) " unchanged: " (words.missing) "." } }
+        @if missing > 0 { p { (pluralize(missing, "item")) " unchanged: " (words.unaffected) "." } }
     };
     web::notice(tone, text)
 }
@@ -217,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_takes_only_numbers_from_the_query() {
-        let shown = |query: &str| outcome(&Params::parse(query.as_bytes())).0;
+    fn outcome_notice_echoes_only_numbers_from_query() {
+        let shown = |query: &str| outcome_notice(&Params::parse(query.as_bytes())).0;
         let text = shown("did=hold&done=1200&missing=words");
         assert!(
             text.contains("1,200 items held.") && !text.contains("words"),

@@ -14,7 +14,7 @@ use web::{Page, Params, Tone};
 use super::Console;
 use super::domains::files_flag;
 use super::domains::resources::Resources;
-use super::page::{problem, read, respond};
+use super::page::{error_notice, respond, with_read_timeout};
 use super::reports::paging::paged;
 use crate::admin::suppress::own_tenant;
 use crate::failure::Failure;
@@ -40,7 +40,7 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
         let page = Page::new("Applications", "/applications");
         return respond(&console, page, content);
     }
-    let sinks = read(webhooks::list(&console, &params));
+    let sinks = with_read_timeout(webhooks::list(&console, &params));
     let parts = tokio::join!(Resources::read(&console), sinks);
     let content = match parts {
         (Err(failure @ Failure::Unreachable(_)), Err(_)) => Err(failure),
@@ -48,9 +48,9 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
             let accounts = resources.map(|resources| accounts(&resources, &params));
             Ok(html! {
                 h2 { "Accounts" }
-                (accounts.unwrap_or_else(|failure| problem(&failure)))
+                (accounts.unwrap_or_else(|failure| error_notice(&failure)))
                 h2 { "Webhooks" }
-                (sinks.unwrap_or_else(|failure| problem(&failure)))
+                (sinks.unwrap_or_else(|failure| error_notice(&failure)))
             })
         }
     };
@@ -67,7 +67,7 @@ fn tenant_view(resources: &Resources, params: &Params) -> Markup {
         (accounts(resources, params))
         h2 { "Webhooks" }
         @if resources.webhooks.is_empty() {
-            (webhooks::none())
+            (webhooks::empty_state())
         } @else {
             (web::table("Webhooks", &["Webhook"], rows))
             (pager)
@@ -105,13 +105,13 @@ fn accounts(resources: &Resources, params: &Params) -> Markup {
         (web::table("Accounts", &["Account", "User name", "May send as", "State"], rows))
         (pager)
         h3 { "SMTP settings" }
-        (settings(&resources.catalog))
+        (smtp_settings(&resources.catalog))
     }
 }
 
 /// Renders the SMTP settings. Flags and Kubernetes pools also set names and ports, which the
 /// console cannot see.
-fn settings(catalog: &Catalog) -> Markup {
+fn smtp_settings(catalog: &Catalog) -> Markup {
     let listeners = catalog.edge().into_iter().flat_map(|edge| &edge.listeners);
     let listeners: Vec<&ListenerSettings> =
         listeners.filter(|one| one.auth != AuthUse::Off).collect();

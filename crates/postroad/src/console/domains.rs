@@ -4,7 +4,7 @@ pub(super) mod resources;
 
 use std::path::Path;
 
-use ::doctor::{Doctor, Finding, Record, Selector, Subject, Verdict};
+use ::doctor::{CheckTarget, Doctor, Finding, Record, Selector, Verdict};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -16,12 +16,12 @@ use resource::document::DomainBody;
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{problem, prose, respond, shell_quote};
+use super::page::{error_notice, render_cli_text, respond, shell_quote};
 use super::reports::paging::paged;
 use crate::admin::suppress::own_tenant;
-use crate::doctor::subject::{describe, load_from_directory};
+use crate::doctor::subject::{fill_from_catalog, load_from_directory};
 use crate::failure::Failure;
-use resources::{Resources, blocking, directory};
+use resources::{Resources, directory, run_blocking};
 
 pub(super) fn routes() -> Router<Console> {
     Router::new()
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Router<Console> {
         .route("/domains/check", get(check))
 }
 
-/// ` -f DIR` if the console reads a directory.
+/// Returns ` -f DIR` for displayed commands if the console reads resources from a directory.
 pub(super) fn files_flag(console: &Console) -> Option<String> {
     directory(console).map(|dir| format!(" -f {}", shell_quote(&dir.to_string_lossy())))
 }
@@ -42,11 +42,12 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
     let content = match Resources::read(&console).await {
         Ok(resources) => Ok(domain_table(&resources, &Params::from_uri(&uri))),
         Err(failure @ Failure::Unreachable(_)) => Err(failure),
-        Err(failure) => Ok(problem(&failure)),
+        Err(failure) => Ok(error_notice(&failure)),
     };
     let content = content.map(|table| html! { (check_form("")) (table) });
     let mut page = Page::new("Domains", "/domains");
-    // Tenants may not run `postroad get`.
+    // Show the equivalent command only to administrators, because tenants may not run `postroad
+    // get`.
     if own_tenant(&console.client).is_none() {
         page = page.command(command);
     }
@@ -83,7 +84,7 @@ fn domain_table(resources: &Resources, params: &Params) -> Markup {
                 }
                 td { (body.tenant) }
                 td { (direction(body)) }
-                td { (signing(body, &resources.selectors(name))) }
+                td { (signing_badge(body, &resources.selectors(name))) }
             }
         }
     };
@@ -103,7 +104,7 @@ fn direction(body: &DomainBody) -> &'static str {
     }
 }
 
-fn signing(body: &DomainBody, selectors: &[String]) -> Markup {
+fn signing_badge(body: &DomainBody, selectors: &[String]) -> Markup {
     let Some(signing) = body.outbound.as_ref().map(|outbound| outbound.signing()) else {
         return html! { span.muted { "Not needed" } };
     };
@@ -122,31 +123,33 @@ async fn check(State(console): State<Console>, uri: Uri) -> Response {
     let params = Params::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
     let page = Page::new("DNS check", "/domains");
-    match examine(&console, name).await {
+    match run_dns_checks(&console, name).await {
         Ok((domain, findings)) => {
             let flag = files_flag(&console).unwrap_or_default();
             let page = page.command(format!("postroad doctor {}{flag}", shell_quote(&domain)));
-            let content = html! { (check_form(&domain)) (verdicts(&findings)) };
+            let content = html! { (check_form(&domain)) (render_findings(&findings)) };
             respond(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
-            let content = html! { (check_form(name)) (web::notice(Tone::Warn, prose(&text))) };
+            let content =
+                html! { (check_form(name)) (web::notice(Tone::Warn, render_cli_text(&text))) };
             respond(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
         }
         Err(failure) => respond(&console, page, Err(failure)),
     }
 }
 
-async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>), Failure> {
-    let mut subject = Subject {
+async fn run_dns_checks(console: &Console, name: &str) -> Result<(String, Vec<Finding>), Failure> {
+    let mut subject = CheckTarget {
         domain: resource::parse_domain(name).map_err(Failure::usage)?,
-        ..Subject::default()
+        ..CheckTarget::default()
     };
     let dir = directory(console).map(Path::to_owned);
-    // A tenant cannot read the relay's pools and routes, so it gets the checks that need none.
+    // A tenant cannot read the relay's pools and routes, so it gets only the checks that do not
+    // need them.
     if own_tenant(&console.client).is_none() {
         let resources = Resources::read(console).await?;
-        if !describe(&resources.catalog, &mut subject) {
+        if !fill_from_catalog(&resources.catalog, &mut subject) {
             return Err(Failure::usage(
                 "No RelayDomain covers this domain. `postroad doctor` checks any domain.",
             ));
@@ -158,7 +161,7 @@ async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>)
     let (resolver, runtime) = (console.resolver.clone(), tokio::runtime::Handle::current());
     let work = move || {
         if let Some(dir) = dir {
-            // This adds the public keys, which only a directory has.
+            // Add the DKIM public keys, which are available only from a resource directory.
             load_from_directory(&dir, &mut subject)?;
         }
         let doctor = Doctor {
@@ -167,10 +170,10 @@ async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>)
             proxies: net::http::Proxies::from_env(),
             policy_port: net::sts::HTTPS_PORT,
         };
-        let findings = runtime.block_on(doctor.examine(&subject));
+        let findings = runtime.block_on(doctor.run_checks(&subject));
         Ok((subject.domain, findings))
     };
-    blocking(work).await
+    run_blocking(work).await
 }
 
 fn selectors(resources: &Resources, domain: &str) -> Vec<Selector> {
@@ -197,7 +200,7 @@ fn tone(verdict: Verdict) -> Tone {
     }
 }
 
-fn verdicts(findings: &[Finding]) -> Markup {
+fn render_findings(findings: &[Finding]) -> Markup {
     let worst = findings.iter().map(|one| one.verdict).max();
     let worst = worst.unwrap_or(Verdict::Pass);
     let count = findings.iter().filter(|one| one.verdict == worst).count();
@@ -214,7 +217,7 @@ fn verdicts(findings: &[Finding]) -> Markup {
                 td { (one.check.as_str()) }
                 td { (web::badge(tone(one.verdict), one.verdict.as_str())) }
                 td { (one.name) }
-                td.wide { (one.found) }
+                td.wide { (one.description) }
             }
         }
     };
@@ -225,8 +228,8 @@ fn verdicts(findings: &[Finding]) -> Markup {
         @for one in findings {
             @if let Some(remedy) = &one.remedy {
                 h3 { (one.check.as_str()) " for " (one.name) }
-                p { (prose(remedy)) }
-                @if let Some(file) = &one.serve {
+                p { (render_cli_text(remedy)) }
+                @if let Some(file) = &one.policy_file {
                     p { "Serve this file at " (web::copyable(&file.url)) }
                     pre { (file.text) }
                 }
@@ -254,22 +257,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_verdict_leads_and_remedies_follow() {
+    fn page_shows_worst_verdict_and_remedies() {
         let finding = |verdict, remedy: Option<&str>| Finding {
             check: Check::Spf,
             name: "shop.example".into(),
             verdict,
-            found: "<b>".into(),
+            description: "<b>".into(),
             remedy: remedy.map(str::to_owned),
             remove: Vec::new(),
             publish: Vec::new(),
-            serve: None,
+            policy_file: None,
         };
         let findings = [
             finding(Verdict::Pass, None),
             finding(Verdict::Fail, Some("publish a record")),
         ];
-        let page = verdicts(&findings).into_string();
+        let page = render_findings(&findings).into_string();
         for text in [
             "1 of 2 checks failed.",
             "<p>publish a record</p>",
@@ -277,6 +280,6 @@ mod tests {
         ] {
             assert!(page.contains(text), "{page}");
         }
-        assert!(!verdicts(&findings[..1]).0.contains("What to do"));
+        assert!(!render_findings(&findings[..1]).0.contains("What to do"));
     }
 }

@@ -15,7 +15,7 @@ use crate::failure::Failure;
 /// the page.
 const QUOTED_BYTES_MAX: usize = 12;
 
-/// The arguments of a command.
+/// Command-line arguments built from the fields of a web form.
 #[derive(Clone, Default)]
 pub(super) struct Flags(Vec<String>);
 
@@ -66,7 +66,8 @@ fn invalid(error: clap::Error) -> Failure {
     );
     let name = flag.split(' ').next().unwrap_or_default();
     let name = name.trim_matches(|c: char| !c.is_ascii_alphabetic());
-    // The longest word, because a parser may quote a value escaped or trimmed.
+    // Search the error text for the value's longest word, because a parser may quote the value
+    // escaped or trimmed.
     let word = value
         .split(|c: char| !c.is_alphanumeric())
         .max_by_key(|word| word.len());

@@ -15,8 +15,8 @@ use crate::settings::MessageSelector;
 
 /// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;
-/// Characters of a reason in a table. The message's page has all of it.
-pub(super) const REASON_MAX: usize = 160;
+/// Maximum characters of an item's reason in a table. The message's page shows the full text.
+pub(super) const REASON_CHARS_MAX: usize = 160;
 
 #[derive(Clone, Default)]
 pub(super) struct ItemPage {
@@ -27,10 +27,10 @@ pub(super) struct ItemPage {
 
 /// Formats an item id as `MESSAGE.NUMBER`, the form that commands accept.
 pub(super) fn name(id: &ItemRef) -> String {
-    format!("{}.{}", item::message_of(Some(id)), id.number)
+    format!("{}.{}", item::format_message_id(Some(id)), id.number)
 }
 
-/// The inverse of [`name`].
+/// Parses a queue item ID of the form `MESSAGE.NUMBER`, as produced by [`name`].
 pub(super) fn parse(text: &str) -> Option<ItemRef> {
     let named: MessageSelector = text.parse().ok()?;
     Some(ItemRef {
@@ -71,17 +71,18 @@ pub(super) async fn find(
 }
 
 /// Returns the sort key of an item id. Ids start with the arrival time, so this sorts by age.
-fn order(id: Option<&ItemRef>) -> Option<(Option<proto::Ulid>, u32)> {
+fn sort_key(id: Option<&ItemRef>) -> Option<(Option<proto::Ulid>, u32)> {
     id.map(|id| (proto::ulid(&id.message), id.number))
 }
 
-/// Keeps the items up to the point that every shard has reached, so one cursor serves all shards.
+/// Merges the shards' pages into one. Keeps only items up to the position that every shard has
+/// reached, so that one cursor serves all shards.
 fn merge(answers: Vec<ListResponse>, limit: usize) -> ItemPage {
     let stops = answers.iter().filter_map(|answer| answer.next.clone());
-    let mut next = stops.min_by_key(|id| order(Some(id)));
+    let mut next = stops.min_by_key(|id| sort_key(Some(id)));
     let mut items: Vec<ItemSummary> = answers.into_iter().flat_map(|one| one.items).collect();
-    items.retain(|one| next.is_none() || order(one.item.as_ref()) <= order(next.as_ref()));
-    items.sort_by_key(|one| order(one.item.as_ref()));
+    items.retain(|one| next.is_none() || sort_key(one.item.as_ref()) <= sort_key(next.as_ref()));
+    items.sort_by_key(|one| sort_key(one.item.as_ref()));
     if items.len() > limit {
         items.truncate(limit);
         next = items.last().and_then(|last| last.item.clone());
@@ -89,7 +90,7 @@ fn merge(answers: Vec<ListResponse>, limit: usize) -> ItemPage {
     ItemPage { items, next }
 }
 
-/// When a waiting item is tried next.
+/// Renders the time of a queue item's next delivery attempt.
 pub(super) fn next_attempt(one: &ItemSummary, now: u64) -> Markup {
     html! {
         @if one.state != "Waiting" { span.muted { "None planned" } }
@@ -103,15 +104,15 @@ pub(super) fn table(label: &str, items: &[ItemSummary], now: u64) -> Markup {
         @for one in items {
             tr {
                 td {
-                    @let id = item::message_of(one.item.as_ref());
+                    @let id = item::format_message_id(one.item.as_ref());
                     a href={ "/messages/" (id) } { (item::to(one)) }
                     small { "from " (item::sender(&one.return_path)) }
                 }
                 td { (status_badge(&one.state)) }
                 td { (web::time(one.arrived_ms, now)) }
                 td { (next_attempt(one, now)) }
-                td.num { (item::tries(one)) }
-                td.wide { (truncate_text(&item::reason(one), REASON_MAX)) }
+                td.num { (item::attempt_count(one)) }
+                td.wide { (truncate_text(&item::reason(one), REASON_CHARS_MAX)) }
             }
         }
     };
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cursor_never_passes_an_item_that_was_not_shown() {
+    fn merged_cursor_skips_no_items() {
         let both = |next| vec![shard(&[1, 8], None), shard(&[2, 3], next)];
         assert_eq!(merged(both(None), 4), (vec![1, 2, 3, 8], None));
         assert_eq!(merged(both(None), 2), (vec![1, 2], Some(2)));

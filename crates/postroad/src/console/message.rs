@@ -14,10 +14,10 @@ use web::{Page, Params, Tone};
 
 use super::page::{self, capitalized, status_badge};
 use super::{Console, actions, items, source};
-use crate::admin::history::text::{detail, or_fallback};
-use crate::admin::history::timeline::{Timeline, connection};
+use crate::admin::history::text::{format_detail, or_fallback};
+use crate::admin::history::timeline::{Timeline, connection_details};
 use crate::admin::item;
-use crate::admin::table::size;
+use crate::admin::table::format_size;
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
@@ -28,7 +28,7 @@ const REFRESH_SECONDS: u32 = 5;
 /// A message's state from the queue and the history. Either source may fail while the other
 /// responds.
 struct Trace {
-    shown: ShowResponse,
+    queue_state: ShowResponse,
     timeline: Timeline,
     failure: Option<Failure>,
 }
@@ -39,32 +39,34 @@ async fn fetch(console: &Console, message: Ulid) -> Result<Trace, Failure> {
         ..Filter::default()
     };
     let (admin, history) = (console.client.admin(), console.client.history());
-    let events = page::read(history.find(&filter, HISTORY_EVENTS_MAX));
-    let (shown, events, failure) = match join(page::read(admin.show(message)), events).await {
-        (Ok(shown), Ok(events)) => (shown, events, None),
-        (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
-        // Without the queue, a recipient that still waits would be described as gone.
-        (Err(failure), Ok(events)) if Timeline::new(message, events.clone()).is_complete() => {
-            (ShowResponse::default(), events, Some(failure))
-        }
-        (Err(failure), _) => return Err(failure),
-    };
-    let timeline = Timeline::new(message, events).with_queue(&shown, &filter);
+    let events = page::with_read_timeout(history.find(&filter, HISTORY_EVENTS_MAX));
+    let (shown, events, failure) =
+        match join(page::with_read_timeout(admin.show(message)), events).await {
+            (Ok(shown), Ok(events)) => (shown, events, None),
+            (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
+            // If the queue did not respond, use the history only if it is complete. Otherwise a
+            // recipient that is still queued would be shown as gone.
+            (Err(failure), Ok(events)) if Timeline::new(message, events.clone()).is_complete() => {
+                (ShowResponse::default(), events, Some(failure))
+            }
+            (Err(failure), _) => return Err(failure),
+        };
+    let timeline = Timeline::new(message, events).with_queue_state(&shown, &filter);
     Ok(Trace {
-        shown,
+        queue_state: shown,
         timeline,
         failure,
     })
 }
 
-/// The steps of a message, for a page that has its own `h2` above them.
+/// Renders a message's delivery timeline without a heading, for a page that supplies its own `h2`.
 pub async fn timeline(console: &Console, id: &str) -> Markup {
     let Ok(named) = id.parse::<MessageSelector>() else {
-        return unknown();
+        return unknown_message();
     };
     match fetch(console, named.message).await {
-        Ok(trace) => steps(&trace, unix_ms()),
-        Err(failure) => page::problem(&failure),
+        Ok(trace) => render_timeline(&trace, unix_ms()),
+        Err(failure) => page::error_notice(&failure),
     }
 }
 
@@ -73,41 +75,46 @@ pub(super) async fn show(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Response {
-    let frame = Page::new("Message", "/messages");
+    let layout = Page::new("Message", "/messages");
     let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
-        return page::respond(&console, frame.status(StatusCode::NOT_FOUND), Ok(unknown()));
+        return page::respond(
+            &console,
+            layout.status(StatusCode::NOT_FOUND),
+            Ok(unknown_message()),
+        );
     };
     let id = message.to_string();
-    let mut frame = frame.command(format!("postroad queue show {id}"));
-    let outcome = actions::outcome(&Params::from_uri(&uri));
+    let mut layout = layout.command(format!("postroad queue show {id}"));
+    let outcome = actions::outcome_notice(&Params::from_uri(&uri));
     let trace = match fetch(&console, message).await {
         Ok(trace) => trace,
-        Err(failure) => return page::respond_below(&console, frame, outcome, Err(failure)),
+        Err(failure) => return page::respond_below(&console, layout, outcome, Err(failure)),
     };
-    if trace.timeline.is_empty() && trace.shown.finished.is_empty() && trace.failure.is_none() {
-        let frame = frame.status(StatusCode::NOT_FOUND);
-        return page::respond_below(&console, frame, outcome, Ok(unknown()));
+    if trace.timeline.is_empty() && trace.queue_state.finished.is_empty() && trace.failure.is_none()
+    {
+        let layout = layout.status(StatusCode::NOT_FOUND);
+        return page::respond_below(&console, layout, outcome, Ok(unknown_message()));
     }
-    if !trace.shown.items.is_empty() || !trace.timeline.is_complete() {
-        frame = frame.live(REFRESH_SECONDS);
+    if !trace.queue_state.items.is_empty() || !trace.timeline.is_complete() {
+        layout = layout.live(REFRESH_SECONDS);
     }
     let now = unix_ms();
     let content = html! {
         div id="message" data-live {
             (facts(&id, &trace, now))
-            @if !trace.shown.items.is_empty() {
+            @if !trace.queue_state.items.is_empty() {
                 h2 { "In the queue" }
-                (queued(&id, &trace.shown.items, now))
+                (render_queued_items(&id, &trace.queue_state.items, now))
                 (source::links(&id))
             }
             h2 { "Timeline" }
-            (steps(&trace, now))
+            (render_timeline(&trace, now))
         }
     };
-    page::respond_below(&console, frame, outcome, Ok(content))
+    page::respond_below(&console, layout, outcome, Ok(content))
 }
 
-fn unknown() -> Markup {
+fn unknown_message() -> Markup {
     let hint = html! { "A finished message is forgotten when it leaves the history." };
     web::empty("No message with this id is known.", hint)
 }
@@ -115,7 +122,7 @@ fn unknown() -> Markup {
 fn facts(id: &str, trace: &Trace, now: u64) -> Markup {
     let traces = trace.timeline.traces();
     let event = traces.iter().find_map(|one| one.events.first());
-    let waiting = trace.shown.items.first();
+    let waiting = trace.queue_state.items.first();
     let of_event = event.map(|it| (&*it.sender, &*it.tenant, &*it.class, it.accepted_ms));
     let of_item = waiting.map(|it| {
         (
@@ -141,19 +148,19 @@ fn facts(id: &str, trace: &Trace, now: u64) -> Markup {
             @if let Some(event) = event {
                 dt { "Message-ID" } dd { (or_fallback(&event.message_id, "None")) }
             }
-            @if let Some(bytes) = bytes { dt { "Size" } dd { (size(bytes)) } }
-            @if let Some(origin) = &trace.shown.origin {
+            @if let Some(bytes) = bytes { dt { "Size" } dd { (format_size(bytes)) } }
+            @if let Some(origin) = &trace.queue_state.origin {
                 dt { "Client" } dd { (origin.client_address) ", HELO " (origin.helo) }
             }
             @if let Some(one) = waiting { dt { "Expires" } dd { (web::time(one.expires_ms, now)) } }
-            @if !trace.shown.finished.is_empty() {
-                dt { "Result" } dd { (status_badge(&trace.shown.finished)) }
+            @if !trace.queue_state.finished.is_empty() {
+                dt { "Result" } dd { (status_badge(&trace.queue_state.finished)) }
             }
         }
     }
 }
 
-fn queued(id: &str, all: &[ItemSummary], now: u64) -> Markup {
+fn render_queued_items(id: &str, all: &[ItemSummary], now: u64) -> Markup {
     let rows = html! {
         @for one in all {
             tr {
@@ -192,23 +199,23 @@ fn buttons(id: &str, one: &ItemSummary) -> Markup {
     }
 }
 
-fn steps(trace: &Trace, now: u64) -> Markup {
+fn render_timeline(trace: &Trace, now: u64) -> Markup {
     let traces = trace.timeline.traces();
     html! {
         @if let Some(failure) = &trace.failure {
-            (page::problem(failure))
+            (page::error_notice(failure))
         } @else if traces.is_empty() {
             (web::empty("No steps are recorded.", html! { "The history does not have them." }))
         }
         @for gap in &trace.timeline.gaps {
-            (web::notice(Tone::Warn, html! { (capitalized(&detail(gap))) }))
+            (web::notice(Tone::Warn, html! { (capitalized(&format_detail(gap))) }))
         }
         @for one in traces.iter().take(RECIPIENTS_MAX) {
             h3 { (one.address) " " (status_badge(one.status)) }
-            p { (page::prose(&one.verdict)) }
+            p { (page::render_cli_text(&one.verdict)) }
             @if !one.has_start { p.muted { "Its first steps are not available." } }
             @if !one.events.is_empty() {
-                ol.timeline { @for event in one.events { (step(event, now)) } }
+                ol.timeline { @for event in one.events { (render_event(event, now)) } }
             }
         }
         @if traces.len() > RECIPIENTS_MAX || trace.timeline.truncated {
@@ -220,8 +227,8 @@ fn steps(trace: &Trace, now: u64) -> Markup {
     }
 }
 
-fn step(event: &Event, now: u64) -> Markup {
-    let (host, address, tls, took) = connection(event);
+fn render_event(event: &Event, now: u64) -> Markup {
+    let (host, address, tls, took) = connection_details(event);
     let parts = [
         ("Node", &*event.node),
         ("Host", host),
@@ -233,7 +240,7 @@ fn step(event: &Event, now: u64) -> Markup {
     let known: Vec<String> = known
         .map(|(name, value)| format!("{name}: {value}"))
         .collect();
-    let text = detail(event);
+    let text = format_detail(event);
     html! {
         li {
             (status_badge(event.kind.as_str())) " " (web::time(event.time_ms, now))
@@ -264,7 +271,7 @@ mod tests {
             }),
             ..Event::default()
         };
-        let text = step(&event, 0).0;
+        let text = render_event(&event, 0).0;
         assert!(
             text.contains("<pre>&lt;b&gt;long") && text.contains("end</pre>"),
             "{text}"

@@ -14,8 +14,8 @@ use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::flags::Flags;
-use super::items::REASON_MAX;
-use super::page::{self, capitalized, field, status_badge};
+use super::items::REASON_CHARS_MAX;
+use super::page::{self, capitalized, status_badge, text_field};
 use super::{Console, refresh};
 use crate::admin::history::{self, text};
 use crate::admin::table::truncate_text;
@@ -25,7 +25,8 @@ use crate::settings::history::{Log, Search};
 
 const FIELDS: [&str; 7] = ["q", "result", "domain", "tenant", "class", "since", "until"];
 const PAGE_EVENTS: usize = 50;
-/// Events requested beyond the cursor. More than a page, because gaps count towards the limit.
+/// Number of events requested beyond the cursor. More than a page, because markers for gaps in the
+/// history count towards the limit.
 const REQUESTED_EVENTS: usize = 2 * PAGE_EVENTS;
 const REFRESH_SECONDS: u32 = 3;
 
@@ -77,16 +78,16 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
     };
     let is_filtered = FIELDS.iter().any(|name| params.get(name).is_some());
     let can_follow = params.get("before").is_none() && params.get("until").is_none();
-    // A filter may make a search expensive, so it is repeated only on request.
+    // A filtered search may be expensive, so it auto-refreshes only if the user asks for that.
     let follows = can_follow && (!is_filtered || params.get("follow").is_some());
-    let mut frame = Page::new("Messages", "/messages").command(command);
+    let mut layout = Page::new("Messages", "/messages").command(command);
     let started = Instant::now();
     let found = search(&console, &params, &flags.with("to", domain.as_deref())).await;
     if follows && is_filtered {
         let seconds = refresh::interval(started.elapsed()).as_secs() as u32;
-        frame = frame.live(seconds.max(REFRESH_SECONDS));
+        layout = layout.live(seconds.max(REFRESH_SECONDS));
     } else if follows {
-        frame = frame.live(REFRESH_SECONDS);
+        layout = layout.live(REFRESH_SECONDS);
     }
     let content = found.map(|found| {
         html! {
@@ -99,7 +100,7 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
             div id="events" data-live { (results(&found, &params, is_filtered)) }
         }
     });
-    page::respond_below(&console, frame, form(&params, is_filtered), content)
+    page::respond_below(&console, layout, form(&params, is_filtered), content)
 }
 
 /// The search text as an address or `@domain`, if it can be one.
@@ -168,7 +169,7 @@ async fn search(console: &Console, params: &Params, flags: &Flags) -> Result<Eve
     for filter in &filters {
         calls.push(client.find(filter, shown + REQUESTED_EVENTS));
     }
-    let found = page::read(try_join_all(calls)).await?;
+    let found = page::with_read_timeout(try_join_all(calls)).await?;
     Ok(paginate(found.concat(), shown))
 }
 
@@ -204,11 +205,11 @@ fn form(params: &Params, is_filtered: bool) -> Markup {
             }
             div.toolbar {
                 (page::select(params, "result", "Result", &kinds))
-                (field(params, "domain", "Recipient domain", "any"))
-                (field(params, "tenant", "Tenant", "any"))
-                (field(params, "class", "Class", "any"))
-                (field(params, "since", "Since", "2d or a date"))
-                (field(params, "until", "Until", "now"))
+                (text_field(params, "domain", "Recipient domain", "any"))
+                (text_field(params, "tenant", "Tenant", "any"))
+                (text_field(params, "class", "Class", "any"))
+                (text_field(params, "since", "Since", "2d or a date"))
+                (text_field(params, "until", "Until", "now"))
             }
         }
     }
@@ -228,7 +229,7 @@ fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
                 }
                 td { (status_badge(event.kind.as_str())) }
                 td { (web::time(event.time_ms, now)) }
-                td.wide { (truncate_text(&text::detail(event), REASON_MAX)) }
+                td.wide { (truncate_text(&text::format_detail(event), REASON_CHARS_MAX)) }
             }
         }
     };
@@ -240,7 +241,7 @@ fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
     let hint = html! { "Mail that the relay refused appears only in its log." };
     html! {
         @for gap in &found.gaps {
-            (web::notice(Tone::Warn, html! { (capitalized(&text::detail(gap))) }))
+            (web::notice(Tone::Warn, html! { (capitalized(&text::format_detail(gap))) }))
         }
         @if found.events.is_empty() {
             (web::empty(title, hint))

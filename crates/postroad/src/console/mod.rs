@@ -30,13 +30,13 @@ pub use message::timeline;
 pub struct Console {
     pub client: rpc::QueueClient,
     pub site: Arc<web::Site>,
-    /// The `-f` directory of `up`.
+    /// The resource directory given with `-f`, if any.
     pub files: Option<PathBuf>,
     /// The DNS resolver, or `None` for the system resolver.
     pub resolver: Option<dns::Resolver>,
 }
 
-/// The navigation.
+/// The entries of the console's navigation menu.
 pub const LINKS: &[Link] = &[
     link("Overview", "/"),
     link("Messages", "/messages"),
@@ -51,7 +51,7 @@ const fn link(title: &'static str, path: &'static str) -> Link {
     Link { title, path }
 }
 
-/// All pages, without a fallback.
+/// Returns a router for all console pages, without a fallback route.
 pub fn router(console: Console) -> Router {
     Router::new()
         .route("/", get(overview::show))

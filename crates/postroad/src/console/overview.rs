@@ -15,25 +15,26 @@ use rpc::client::{Summary, SummaryCompleteness};
 use util::clock::unix_ms;
 use web::{Bar, Page, Series, Tone};
 
-use super::page::{self, capitalized, count};
+use super::page::{self, capitalized, pluralize};
 use super::refresh::{self, Cached};
 use super::{Console, items, pauses, queue};
-use crate::admin::history::text::time;
+use crate::admin::history::text::format_time;
 use crate::admin::status::{self, Health};
-use crate::admin::table::span;
+use crate::admin::table::format_span;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Bars of the chart. The last is the current hour.
+/// Number of hours shown in the overview chart, one bar group each. The last is the current hour.
 const HOURS: u64 = 24;
 const OLDEST_ITEMS: usize = 5;
-/// Mail that waits longer than this is a problem. Greylisting is over by then.
-const LATE_MS: u64 = HOUR_MS;
-/// A node that takes longer counts as unresponsive. Shorter than the page's timeout, so the other
-/// nodes still appear.
+/// Age in milliseconds above which waiting mail is reported as a problem. Greylisting is over by
+/// then.
+const LATE_AFTER_MS: u64 = HOUR_MS;
+/// Timeout for a queue node's status, after which it counts as unresponsive. Shorter than the
+/// page's timeout, so that the other nodes still appear.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const REFRESH_SECONDS: u32 = 10;
 
-const FIGURES: [(&str, Tone, &[Kind]); 4] = [
+const METRICS: [(&str, Tone, &[Kind]); 4] = [
     ("Accepted", Tone::Neutral, &[Kind::Accepted]),
     ("Delivered", Tone::Good, &[Kind::Delivered, Kind::Relayed]),
     ("Deferred", Tone::Warn, &[Kind::Deferred]),
@@ -58,7 +59,7 @@ pub(super) async fn show(
     let now = unix_ms();
     let since_ms = (now / HOUR_MS).saturating_sub(HOURS - 1) * HOUR_MS;
     let query = ReportQuery {
-        by: vec![Dimension::Hour],
+        group_by: vec![Dimension::Hour],
         since_ms,
         ..ReportQuery::default()
     };
@@ -67,21 +68,22 @@ pub(super) async fn show(
     let summary = admin.summary_within(None, queue::COUNT_BUDGET);
     let oldest = items::find(client, &everything, None, OLDEST_ITEMS, Duration::ZERO);
     let (summary, oldest, report, health, paused) = join5(
-        page::read(cache.summary.get(may_reuse, summary)),
-        page::read(cache.oldest.get(may_reuse, oldest)),
-        page::read(cache.report.get(may_reuse, history.report(&query))),
-        page::read(status::health(client, NODE_TIMEOUT)),
+        page::with_read_timeout(cache.summary.get(may_reuse, summary)),
+        page::with_read_timeout(cache.oldest.get(may_reuse, oldest)),
+        page::with_read_timeout(cache.report.get(may_reuse, history.report(&query))),
+        page::with_read_timeout(status::health(client, NODE_TIMEOUT)),
         pauses::list(&console),
     )
     .await;
-    let frame = Page::new("Overview", "/")
+    let layout = Page::new("Overview", "/")
         .command("postroad status")
         .live(REFRESH_SECONDS);
     let summary = match summary {
         Err(failure) if report.is_err() && health.is_err() && oldest.is_err() => {
-            // A live region, so that the page replaces the error once the queue is back.
-            let content = html! { div id="overview" data-live { (page::problem(&failure)) } };
-            return page::respond(&console, frame.status(page::status(&failure)), Ok(content));
+            // Put the error in an auto-refreshed element, so that it is replaced once the queue is
+            // back.
+            let content = html! { div id="overview" data-live { (page::error_notice(&failure)) } };
+            return page::respond(&console, layout.status(page::status(&failure)), Ok(content));
         }
         summary => summary,
     };
@@ -98,7 +100,7 @@ pub(super) async fn show(
         let texts = health
             .problems
             .iter()
-            .map(|text| page::prose(&capitalized(text)));
+            .map(|text| page::render_cli_text(&capitalized(text)));
         problems.extend(texts.map(|text| web::notice(Tone::Bad, text)));
     }
     let shows_nodes = !health.as_ref().is_err_and(page::is_forbidden);
@@ -110,7 +112,7 @@ pub(super) async fn show(
         ))
     );
     let is_complete = is_counted && oldest.is_ok() && (health.is_ok() || !shows_nodes);
-    let (tone, text) = verdict(problems.len(), is_complete, report.as_ref().ok());
+    let (tone, text) = overall_status(problems.len(), is_complete, report.as_ref().ok());
     let content = html! {
         div id="overview" data-live {
             (web::notice(tone, html! { strong { (text) } }))
@@ -118,12 +120,12 @@ pub(super) async fn show(
             h2 { "Last 24 hours" }
             @match &report {
                 Ok(report) => { (traffic(report, since_ms)) }
-                Err(failure) => { (page::problem(failure)) }
+                Err(failure) => { (page::error_notice(failure)) }
             }
             h2 { "Queue" }
             @match &summary {
                 Ok((summary, counted)) => { (queue::totals(summary, *counted)) }
-                Err(failure) => { (page::problem(failure)) }
+                Err(failure) => { (page::error_notice(failure)) }
             }
             @if let Ok(oldest) = &oldest {
                 @if !oldest.items.is_empty() {
@@ -135,22 +137,26 @@ pub(super) async fn show(
                 h2 { "Queue nodes" }
                 @match &health {
                     Ok(health) => { (nodes(health)) }
-                    Err(failure) => { (page::problem(failure)) }
+                    Err(failure) => { (page::error_notice(failure)) }
                 }
             }
         }
     };
-    page::respond(&console, frame, Ok(content))
+    page::respond(&console, layout, Ok(content))
 }
 
-/// Claims that mail is flowing only if some was delivered and every check could be made.
-fn verdict(problems: usize, is_complete: bool, report: Option<&Table>) -> (Tone, String) {
+/// Returns the overview's headline status. Reports that mail is flowing only if some was delivered
+/// and every check could be made.
+fn overall_status(problems: usize, is_complete: bool, report: Option<&Table>) -> (Tone, String) {
     let delivered = report.map_or(0, |it| sum(&it.total, &[Kind::Delivered, Kind::Relayed]));
     let failed = report.map_or(0, |it| sum(&it.total, &[Kind::Bounced, Kind::Expired]));
     if problems > 0 {
         (
             Tone::Warn,
-            format!("Needs attention: {}.", count(problems as u64, "problem")),
+            format!(
+                "Needs attention: {}.",
+                pluralize(problems as u64, "problem")
+            ),
         )
     } else if !is_complete {
         (
@@ -184,20 +190,20 @@ fn mail_problems(held: u64, pauses: u64, oldest: &[ItemSummary], now: u64) -> Ve
         .iter()
         .find(|one| one.state == "Waiting" || one.state == "Leased");
     let age_ms = waiting.map_or(0, |one| now.saturating_sub(one.arrived_ms));
-    if age_ms > LATE_MS {
+    if age_ms > LATE_AFTER_MS {
         add(
-            format!("Mail has been waiting for {}.", span(age_ms)),
+            format!("Mail has been waiting for {}.", format_span(age_ms)),
             "/queue",
             "See what holds it",
         );
     }
     if held > 0 {
-        let text = format!("{} on hold.", count(held, "item"));
+        let text = format!("{} on hold.", pluralize(held, "item"));
         add(text, "/queue?state=held#items", "Release or drop held mail");
     }
     if pauses > 0 {
         add(
-            format!("{} in effect.", count(pauses, "pause")),
+            format!("{} in effect.", pluralize(pauses, "pause")),
             "/queue#pauses",
             "Review or resume",
         );
@@ -210,7 +216,7 @@ fn sum(counts: &Counts, kinds: &[Kind]) -> u64 {
 }
 
 /// Returns an event count and the link to those events.
-fn figure(counts: &Counts, kinds: &[Kind], since: &str, until: &str) -> (u64, String) {
+fn count_with_link(counts: &Counts, kinds: &[Kind], since: &str, until: &str) -> (u64, String) {
     let result = kinds
         .iter()
         .map(|kind| kind.as_str())
@@ -224,12 +230,12 @@ fn figure(counts: &Counts, kinds: &[Kind], since: &str, until: &str) -> (u64, St
     (sum(counts, kinds), web::url("/messages", &fields))
 }
 
-/// One bar for each hour, also for those without events.
+/// Builds the chart data: one entry per hour, including hours without events.
 fn bars(report: &Table, since_ms: u64) -> Vec<Bar> {
     let none = Counts::default();
     let bar = |hour: u64| {
         let start_ms = since_ms + hour * HOUR_MS;
-        let (since, until) = (time(start_ms), time(start_ms + HOUR_MS));
+        let (since, until) = (format_time(start_ms), format_time(start_ms + HOUR_MS));
         let row = report
             .rows
             .iter()
@@ -237,8 +243,8 @@ fn bars(report: &Table, since_ms: u64) -> Vec<Bar> {
         let counts = row.map_or(&none, |(_, counts)| counts);
         Bar {
             label: since.replace('T', " ").replace(":00Z", " UTC"),
-            values: FIGURES
-                .map(|(_, _, kinds)| figure(counts, kinds, &since, &until))
+            values: METRICS
+                .map(|(_, _, kinds)| count_with_link(counts, kinds, &since, &until))
                 .into(),
         }
     };
@@ -252,12 +258,12 @@ fn traffic(report: &Table, since_ms: u64) -> Markup {
         };
         return web::empty("No mail in the last 24 hours.", hint);
     }
-    let series = FIGURES.map(|(name, tone, _)| Series { name, tone });
+    let series = METRICS.map(|(name, tone, _)| Series { name, tone });
     html! {
         div.stats {
-            @for (name, _, kinds) in FIGURES {
-                @let total = figure(&report.total, kinds, &time(since_ms), "");
-                (web::stat(name, &web::number(total.0), &total.1))
+            @for (name, _, kinds) in METRICS {
+                @let total = count_with_link(&report.total, kinds, &format_time(since_ms), "");
+                (web::stat(name, &web::format_number(total.0), &total.1))
             }
         }
         (web::chart("Events by hour", &series, &bars(report, since_ms)))
@@ -316,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_is_good_only_with_evidence() {
+    fn status_is_good_only_with_deliveries_and_no_problems() {
         let tone = |problems, is_complete, kinds: &[Kind]| {
-            verdict(problems, is_complete, Some(&report(kinds))).0
+            overall_status(problems, is_complete, Some(&report(kinds))).0
         };
         assert_eq!(tone(0, true, &[Kind::Relayed]), Tone::Good);
         assert_eq!(tone(1, true, &[Kind::Relayed]), Tone::Warn);
@@ -347,7 +353,7 @@ mod tests {
             state: "Waiting".into(),
             ..ItemSummary::default()
         }];
-        assert!(mail_problems(0, 0, &oldest, LATE_MS).is_empty());
-        assert_eq!(mail_problems(1, 1, &oldest, LATE_MS + 1).len(), 3);
+        assert!(mail_problems(0, 0, &oldest, LATE_AFTER_MS).is_empty());
+        assert_eq!(mail_problems(1, 1, &oldest, LATE_AFTER_MS + 1).len(), 3);
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn respond(console: &Console, page: Page, content: Result<Markup, Fai
     respond_below(console, page, html! {}, content)
 }
 
-/// Like [`respond`], below a `head` that stays after a failure, such as a search form.
+/// Like [`respond`], but renders `head` (such as a search form) above the content, even on failure.
 pub(super) fn respond_below(
     console: &Console,
     page: Page,
@@ -30,18 +30,18 @@ pub(super) fn respond_below(
 ) -> Response {
     let (page, content) = match content {
         Ok(content) => (page, content),
-        Err(failure) => (page.status(status(&failure)), problem(&failure)),
+        Err(failure) => (page.status(status(&failure)), error_notice(&failure)),
     };
     page.render(&console.site, html! { (head) (content) })
 }
 
 /// Renders an error in place of a page or section that failed to load.
-pub(super) fn problem(failure: &Failure) -> Markup {
+pub(super) fn error_notice(failure: &Failure) -> Markup {
     let (_, tone, title) = classify(failure);
     let text = failure.to_string();
     web::notice(
         tone,
-        html! { p { strong { (title) } } p { (prose(&keys::redact_keys(&text))) } },
+        html! { p { strong { (title) } } p { (render_cli_text(&keys::redact_keys(&text))) } },
     )
 }
 
@@ -70,23 +70,24 @@ fn classify(failure: &Failure) -> (StatusCode, Tone, &'static str) {
     }
 }
 
-/// Awaits a query with the read timeout.
-pub(super) async fn read<T, E: Into<Failure>>(
+/// Awaits a read-only queue call, failing with advice after the console's read timeout.
+pub(super) async fn with_read_timeout<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     let advice = "Check that the queue runs. If it does, narrow the query or use the command.";
-    within(READ_TIMEOUT, advice, call).await
+    with_timeout(READ_TIMEOUT, advice, call).await
 }
 
-/// Awaits a change with the change timeout.
-pub(super) async fn change<T, E: Into<Failure>>(
+/// Awaits a queue call that changes state, failing with advice after the console's timeout for
+/// changes.
+pub(super) async fn with_change_timeout<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     let advice = "Some or all of the change may have been made. It is safe to repeat.";
-    within(CHANGE_TIMEOUT, advice, call).await
+    with_timeout(CHANGE_TIMEOUT, advice, call).await
 }
 
-async fn within<T, E: Into<Failure>>(
+async fn with_timeout<T, E: Into<Failure>>(
     timeout: Duration,
     advice: &'static str,
     call: impl Future<Output = Result<T, E>>,
@@ -101,7 +102,7 @@ async fn within<T, E: Into<Failure>>(
 }
 
 /// Renders CLI text, turning backtick-quoted spans into code elements.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn render_cli_text(text: &str) -> Markup {
     if !text.matches('`').count().is_multiple_of(2) {
         return html! { (text) };
     }
@@ -119,9 +120,9 @@ pub(super) fn capitalized(text: &str) -> String {
 }
 
 /// Formats a count with its noun: `1 item`, `2,000 items`.
-pub(super) fn count(number: u64, noun: &str) -> String {
+pub(super) fn pluralize(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", web::number(number))
+    format!("{} {noun}{plural}", web::format_number(number))
 }
 
 /// The badge for a kind of event, a recipient's status or an item's state.
@@ -137,7 +138,7 @@ pub(super) fn status_badge(status: &str) -> Markup {
 }
 
 /// A labelled text field that shows its value from the query.
-pub(super) fn field(params: &Params, name: &str, label: &str, example: &str) -> Markup {
+pub(super) fn text_field(params: &Params, name: &str, label: &str, example: &str) -> Markup {
     html! {
         label {
             (label)
@@ -146,7 +147,8 @@ pub(super) fn field(params: &Params, name: &str, label: &str, example: &str) -> 
     }
 }
 
-/// A labelled list. A value from the query that is not among `options` is kept as one more.
+/// Renders a labelled drop-down list. A value from the query that is not among `options` is added
+/// as an extra option.
 pub(super) fn select(params: &Params, name: &str, label: &str, options: &[&str]) -> Markup {
     let chosen = params.get(name);
     let other = chosen.filter(|chosen| !options.contains(chosen));
@@ -165,7 +167,8 @@ pub(super) fn select(params: &Params, name: &str, label: &str, options: &[&str])
     }
 }
 
-/// A link that keeps the fields `names` of the query, and adds others.
+/// Builds a URL for `path` that keeps the query parameters listed in `names` and adds those in
+/// `more`.
 pub(super) fn link(path: &str, params: &Params, names: &[&str], more: &[(&str, &str)]) -> String {
     let mut fields: Vec<(&str, &str)> = Vec::new();
     for &name in names {
@@ -186,7 +189,7 @@ mod tests {
         let status = |error: CallError| classify(&error.into()).0.as_u16();
         let declined = |text: &str| CallError::Declined { text: text.into() };
         let refused = CallError::Forbidden { text: "no".into() };
-        let silent = CallError::GaveUp {
+        let silent = CallError::TimedOut {
             seconds: 1,
             last: String::new(),
         };
@@ -197,7 +200,10 @@ mod tests {
 
     #[test]
     fn only_paired_backticks_become_code() {
-        assert_eq!(prose("run `<b>`.").0, "run <code>&lt;b&gt;</code>.");
-        assert_eq!(prose("a ` b").0, "a ` b");
+        assert_eq!(
+            render_cli_text("run `<b>`.").0,
+            "run <code>&lt;b&gt;</code>."
+        );
+        assert_eq!(render_cli_text("a ` b").0, "a ` b");
     }
 }

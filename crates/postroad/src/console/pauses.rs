@@ -1,4 +1,4 @@
-//! The pauses on the Queue page, and the forms that begin and end them.
+//! The Queue page's list of manual delivery pauses, and the forms to pause and resume.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -9,14 +9,15 @@ use web::{Page, Params, Tone};
 
 use super::Console;
 use super::flags::Flags;
-use super::page::{self, field};
+use super::page::{self, text_field};
 use crate::admin::history::text::or_fallback;
-use crate::admin::pause::{chosen, request_pause};
+use crate::admin::pause::{request_pause, selected_pause};
 use crate::failure::Failure;
 use crate::settings::pacing::Pause;
 
 pub(super) async fn list(console: &Console) -> Result<Vec<ManualPause>, Failure> {
-    let answer = page::read(request_pause(&console.client, PauseRequest::default())).await?;
+    let answer =
+        page::with_read_timeout(request_pause(&console.client, PauseRequest::default())).await?;
     Ok(answer.pauses)
 }
 
@@ -30,7 +31,7 @@ pub(super) async fn resume(State(console): State<Console>, body: Bytes) -> Respo
 
 async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
     let answer = match request(params, resume) {
-        Ok(request) => page::change(request_pause(&console.client, request)).await,
+        Ok(request) => page::with_change_timeout(request_pause(&console.client, request)).await,
         Err(failure) => Err(failure),
     };
     match answer {
@@ -53,7 +54,7 @@ async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
 fn request(params: &Params, resume: bool) -> Result<PauseRequest, Failure> {
     let flags = Flags::from_params(params, &["tenant", "class", "for", "reason"]);
     let settings: Pause = flags.positional(params.get("provider")).parse()?;
-    let mut pause = chosen(&settings.selector)
+    let mut pause = selected_pause(&settings.selector)
         .ok_or_else(|| Failure::usage("Name a provider or domain, a tenant or a class."))?;
     pause.reason = settings.reason.unwrap_or_default();
     Ok(PauseRequest {
@@ -63,8 +64,8 @@ fn request(params: &Params, resume: bool) -> Result<PauseRequest, Failure> {
     })
 }
 
-/// The result of the change that led to this page, if one did.
-pub(super) fn outcome(params: &Params) -> Markup {
+/// Renders a notice with the result of the pause or resume that redirected to this page, if any.
+pub(super) fn outcome_notice(params: &Params) -> Markup {
     let text = match params.get("did") {
         Some("pause") => {
             "The pause is in effect. Paused mail is still accepted, and still expires."
@@ -82,11 +83,11 @@ pub(super) fn outcome(params: &Params) -> Markup {
 fn form(params: &Params) -> Markup {
     html! {
         form.toolbar method="post" action="/queue/pause" {
-            (field(params, "provider", "Provider or domain", "gmail"))
-            (field(params, "tenant", "Of tenant", "any"))
-            (field(params, "class", "In class", "any"))
-            (field(params, "for", "For", "30m, or no end"))
-            (field(params, "reason", "Reason", "optional"))
+            (text_field(params, "provider", "Provider or domain", "gmail"))
+            (text_field(params, "tenant", "Of tenant", "any"))
+            (text_field(params, "class", "In class", "any"))
+            (text_field(params, "for", "For", "30m, or no end"))
+            (text_field(params, "reason", "Reason", "optional"))
             button { "Pause" }
         }
     }

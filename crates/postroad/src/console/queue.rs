@@ -12,19 +12,19 @@ use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
 use rpc::client::{Summary, SummaryCompleteness};
 use util::clock::unix_ms;
-use web::{Page, Params, number};
+use web::{Page, Params, format_number};
 
 use super::actions::{self, FILTERS};
 use super::flags::Flags;
-use super::items::{self, ItemPage, REASON_MAX};
-use super::page::{self, capitalized, field};
+use super::items::{self, ItemPage, REASON_CHARS_MAX};
+use super::page::{self, capitalized, text_field};
 use super::{Console, pauses};
 use crate::admin::history::text::or_fallback;
 use crate::admin::item;
-use crate::admin::queue::act::words;
+use crate::admin::queue::action::words;
 use crate::admin::queue::item_filter;
 use crate::admin::table::truncate_text;
-use crate::admin::why::{self, Cause};
+use crate::admin::why::{self, DelayCause};
 use crate::failure::Failure;
 use crate::settings::Filter;
 
@@ -42,46 +42,46 @@ const SAMPLE_ITEMS: usize = 200;
 pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
     let params = Params::from_uri(&uri);
     let flags = Flags::from_params(&params, &FILTERS);
-    let frame = Page::new("Queue", "/queue").command(flags.command("queue list"));
+    let layout = Page::new("Queue", "/queue").command(flags.command("queue list"));
     let list = list(&console, &params, &flags);
     let (list, destinations, paused) =
         join3(list, destinations(&console), pauses::list(&console)).await;
-    let head = html! { (actions::outcome(&params)) (pauses::outcome(&params)) };
+    let head = html! { (actions::outcome_notice(&params)) (pauses::outcome_notice(&params)) };
     let (list, destinations) = match (list, destinations) {
-        (Err(failure), Err(_)) => return page::respond_below(&console, frame, head, Err(failure)),
+        (Err(failure), Err(_)) => return page::respond_below(&console, layout, head, Err(failure)),
         both => both,
     };
     let now = unix_ms();
     let content = html! {
-        (destinations.unwrap_or_else(|failure| page::problem(&failure)))
+        (destinations.unwrap_or_else(|failure| page::error_notice(&failure)))
         @match &paused {
             Ok(paused) => { h2 id="pauses" { "Pauses" } (pauses::section(paused, now)) }
             Err(failure) => {
-                @if !page::is_forbidden(failure) { h2 { "Pauses" } (page::problem(failure)) }
+                @if !page::is_forbidden(failure) { h2 { "Pauses" } (page::error_notice(failure)) }
             }
         }
         h2 id="items" { "Items" }
         form.toolbar action="/queue#items" {
-            (field(&params, "destination", "Destination", "example.com"))
-            (field(&params, "recipient", "Recipient", "ann@example.com"))
-            (field(&params, "sender", "Sender", "shop@example.org"))
-            (field(&params, "tenant", "Tenant", "any"))
+            (text_field(&params, "destination", "Destination", "example.com"))
+            (text_field(&params, "recipient", "Recipient", "ann@example.com"))
+            (text_field(&params, "sender", "Sender", "shop@example.org"))
+            (text_field(&params, "tenant", "Tenant", "any"))
             (page::select(&params, "state", "State", &["waiting", "leased", "held"]))
             button.primary { "Filter" }
             @if !flags.is_empty() { a.button href="/queue#items" { "Clear" } }
         }
         @match &list {
             Ok(found) => { (item_list(found, &params, now)) }
-            Err(failure) => { (page::problem(failure)) }
+            Err(failure) => { (page::error_notice(failure)) }
         }
     };
-    page::respond_below(&console, frame, head, Ok(content))
+    page::respond_below(&console, layout, head, Ok(content))
 }
 
 async fn list(console: &Console, params: &Params, flags: &Flags) -> Result<ItemPage, Failure> {
     let filter = item_filter(&flags.parse::<Filter>()?, None);
     let after = actions::cursor(params)?;
-    page::read(items::find(
+    page::with_read_timeout(items::find(
         &console.client,
         &filter,
         after,
@@ -122,14 +122,14 @@ fn item_list(found: &ItemPage, params: &Params, now: u64) -> Markup {
     }
 }
 
-/// The numbers of items by state, as links to them.
+/// Renders the number of queue items in each state, each linked to its listing.
 pub(super) fn totals(summary: &Summary, counted: SummaryCompleteness) -> Markup {
     html! {
         div.stats {
-            (web::stat("Messages in the queue", &number(summary.messages), "/queue#items"))
-            (web::stat("Waiting", &number(summary.waiting), "/queue?state=waiting#items"))
-            (web::stat("Being delivered", &number(summary.leased), "/queue?state=leased#items"))
-            (web::stat("Held", &number(summary.held), "/queue?state=held#items"))
+            (web::stat("Messages in the queue", &format_number(summary.messages), "/queue#items"))
+            (web::stat("Waiting", &format_number(summary.waiting), "/queue?state=waiting#items"))
+            (web::stat("Being delivered", &format_number(summary.leased), "/queue?state=leased#items"))
+            (web::stat("Held", &format_number(summary.held), "/queue?state=held#items"))
         }
         @if counted == SummaryCompleteness::Part {
             p.muted {
@@ -145,20 +145,21 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
     let everything = ItemFilter::default();
     let sample = items::find(client, &everything, None, SAMPLE_ITEMS, Duration::ZERO);
     let (summary, sample) = join(
-        page::read(admin.summary_within(Some(DESTINATIONS_MAX), COUNT_BUDGET)),
-        page::read(sample),
+        page::with_read_timeout(admin.summary_within(Some(DESTINATIONS_MAX), COUNT_BUDGET)),
+        page::with_read_timeout(sample),
     )
     .await;
     let ((mut summary, counted), sample) = (summary?, sample.unwrap_or_default().items);
     let mut title = "Destinations with the most mail";
     if counted == SummaryCompleteness::TotalsOnly {
-        // Pages are ordered by name, so the pages read may not contain the largest destinations.
+        // The summary is paged by destination name, so a partial summary may miss the largest
+        // destinations. Use those of the oldest mail instead.
         title = "Destinations of the oldest mail";
         let mut calls = Vec::new();
         for name in most_frequent(&sample) {
-            calls.push(admin.destination(name));
+            calls.push(admin.destination_summary(name));
         }
-        summary.destinations = page::read(try_join_all(calls)).await?;
+        summary.destinations = page::with_read_timeout(try_join_all(calls)).await?;
     }
     summary
         .destinations
@@ -206,14 +207,15 @@ async fn destination_row(
         .iter()
         .find(|item| item.destination == one.destination);
     // Tenants may not query the delivery nodes, but the items still have their own reasons.
-    let cause = page::read(why::cause(&console.client, &one.destination, oldest)).await;
+    let cause =
+        page::with_read_timeout(why::delay_cause(&console.client, &one.destination, oldest)).await;
     row(one, oldest, cause.ok(), unix_ms())
 }
 
 fn row(
     one: &DestinationSummary,
     oldest: Option<&ItemSummary>,
-    cause: Option<Cause>,
+    cause: Option<DelayCause>,
     now: u64,
 ) -> Markup {
     let link = |state: &str| {
@@ -232,13 +234,13 @@ fn row(
                 a href=(link("")) { (or_fallback(&one.destination, "-")) }
                 @if !provider.is_empty() && provider != one.destination { small { (provider) } }
             }
-            td.num { a href=(link("waiting")) { (number(one.waiting)) } }
-            td.num { a href=(link("leased")) { (number(one.leased)) } }
-            td.num { a href=(link("held")) { (number(one.held)) } }
+            td.num { a href=(link("waiting")) { (format_number(one.waiting)) } }
+            td.num { a href=(link("leased")) { (format_number(one.leased)) } }
+            td.num { a href=(link("held")) { (format_number(one.held)) } }
             td { @if let Some(it) = oldest { (web::time(it.arrived_ms, now)) } @else { "-" } }
             td.wide {
                 @if let Some(text) = &held_by {
-                    (page::prose(&truncate_text(text, REASON_MAX)))
+                    (page::render_cli_text(&truncate_text(text, REASON_CHARS_MAX)))
                 } @else {
                     a href=(link("")) { "See the items" }
                 }

@@ -6,20 +6,21 @@ use axum::http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A query is repeated after this multiple of its duration. Ten consoles then run it 2 % of the
-/// time, even as separate processes.
+/// A query is repeated after this multiple of its own duration. Ten open consoles then keep it
+/// running 2 % of the time, even as separate processes.
 const INTERVAL_FACTOR: u32 = 500;
 /// Maximum refresh interval. Older figures would mislead someone watching an incident.
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
-/// Whether the page's script sent the request, rather than a person.
+/// Returns whether the request is an auto-refresh by the page's script, rather than a user's
+/// navigation.
 pub(super) fn is_automatic(headers: &HeaderMap) -> bool {
     headers.contains_key("postroad-refresh")
 }
 
 /// How long to wait before repeating a query that took this long.
-pub(super) fn interval(took: Duration) -> Duration {
-    took.saturating_mul(INTERVAL_FACTOR).min(INTERVAL_MAX)
+pub(super) fn interval(elapsed: Duration) -> Duration {
+    elapsed.saturating_mul(INTERVAL_FACTOR).min(INTERVAL_MAX)
 }
 
 /// A query's cached result and its expiry time.

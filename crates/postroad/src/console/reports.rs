@@ -13,7 +13,7 @@ use suppression::{DAY_MS, format_time};
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{read, respond, shell_quote};
+use super::page::{respond, shell_quote, with_read_timeout};
 use crate::admin::history::{report, time_span};
 use crate::failure::Failure;
 use crate::settings::Moment;
@@ -48,7 +48,7 @@ async fn show(State(console): State<Console>, uri: Uri) -> Response {
     let page = Page::new("Reports", "/reports").command(command(&params));
     match fetch_report(&console, &params).await {
         Ok((query, table)) => {
-            let content = html! { (filters(&params)) (figures(&params, &query, &table)) };
+            let content = html! { (filters(&params)) (render_report(&params, &query, &table)) };
             respond(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
@@ -60,9 +60,10 @@ async fn show(State(console): State<Console>, uri: Uri) -> Response {
 }
 
 async fn download(State(console): State<Console>, uri: Uri) -> Response {
-    let asked = fetch_report(&console, &Params::from_uri(&uri)).await;
-    let csv =
-        asked.and_then(|(query, table)| report::to_csv(&query.by, &table).map_err(Failure::failed));
+    let result = fetch_report(&console, &Params::from_uri(&uri)).await;
+    let csv = result.and_then(|(query, table)| {
+        report::to_csv(&query.group_by, &table).map_err(Failure::failed)
+    });
     let headers = [
         (header::CONTENT_TYPE, "text/csv; charset=utf-8"),
         (
@@ -77,14 +78,14 @@ async fn download(State(console): State<Console>, uri: Uri) -> Response {
 }
 
 async fn fetch_report(console: &Console, params: &Params) -> Result<(ReportQuery, Table), Failure> {
-    let query = query_of(params)?;
-    let mut table = read(console.client.history().report(&query)).await?;
-    report::sort_by_time(&query.by, &mut table);
+    let query = parse_query(params)?;
+    let mut table = with_read_timeout(console.client.history().report(&query)).await?;
+    report::sort_by_time(&query.group_by, &mut table);
     Ok((query, table))
 }
 
 /// Builds the report query from the form fields. The query has exactly one dimension.
-fn query_of(params: &Params) -> Result<ReportQuery, Failure> {
+fn parse_query(params: &Params) -> Result<ReportQuery, Failure> {
     let moment = |text: &str| text.parse::<Moment>().map_err(Failure::usage);
     let since = moment(params.get("since").unwrap_or(SINCE_DEFAULT))?;
     let until = params.get("until").map(moment).transpose()?;
@@ -93,7 +94,7 @@ fn query_of(params: &Params) -> Result<ReportQuery, Failure> {
     let domain = params.get("domain");
     let domain = domain.map(|text| resource::parse_domain(text.trim_start_matches('@')));
     Ok(ReportQuery {
-        by: vec![by.map_err(|error| Failure::Usage(error.to_string()))?],
+        group_by: vec![by.map_err(|error| Failure::Usage(error.to_string()))?],
         tenant: params.get("tenant").map(str::to_owned),
         domain: domain.transpose().map_err(Failure::usage)?,
         class: params.get("class").map(str::to_owned),
@@ -147,7 +148,7 @@ fn filters(params: &Params) -> Markup {
     }
 }
 
-/// The Messages page filters that select the events behind a figure.
+/// The Messages page filters that select the events counted in a report cell.
 #[derive(Clone)]
 struct Selection {
     domain: String,
@@ -158,7 +159,8 @@ struct Selection {
 }
 
 impl Selection {
-    /// Takes the span from the table, because a report widens it to whole hours.
+    /// Builds the filters for a whole report. The time span comes from `table`, because a report
+    /// widens the requested span to whole hours.
     fn from_report(query: &ReportQuery, table: &Table) -> Selection {
         Selection {
             domain: query.domain.clone().unwrap_or_default(),
@@ -217,13 +219,14 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{:.1}%", 100.0 * part as f64 / whole as f64)
 }
 
-/// Waiting mail is left out, so that a backlog does not lower the rate.
+/// Formats bounces as a percentage of bounced plus delivered mail. Waiting mail is excluded, so
+/// that a backlog does not lower the rate.
 fn bounce_rate(counts: &Counts) -> String {
     let bounced = sum(counts, BOUNCED);
     percent(bounced, bounced + sum(counts, DELIVERED))
 }
 
-fn figures(params: &Params, query: &ReportQuery, table: &Table) -> Markup {
+fn render_report(params: &Params, query: &ReportQuery, table: &Table) -> Markup {
     let (all, total) = (Selection::from_report(query, table), &table.total);
     let notes = report::notes(query, table);
     html! {
@@ -235,12 +238,12 @@ fn figures(params: &Params, query: &ReportQuery, table: &Table) -> Markup {
         } @else {
             div.stats {
                 @for (name, kinds) in &COLUMNS[..4] {
-                    (web::stat(name, &web::number(sum(total, kinds)), &all.link(kinds)))
+                    (web::stat(name, &web::format_number(sum(total, kinds)), &all.link(kinds)))
                 }
                 (web::stat("Bounce rate", &bounce_rate(total), &all.link(BOUNCED)))
-                (web::stat("Median delay", &report::delay(total, 50.0), &all.link(DELIVERED)))
+                (web::stat("Median delay", &report::format_latency_percentile(total, 50.0), &all.link(DELIVERED)))
             }
-            (breakdown(params, query.by[0], table, &all))
+            (breakdown(params, query.group_by[0], table, &all))
             h2 { "Bounce reasons" }
             (reasons(total, &all))
         }
@@ -287,17 +290,17 @@ fn row(by: Dimension, key: &str, counts: &Counts, all: &Selection) -> Markup {
             @for (_, kinds) in COLUMNS {
                 @let count = sum(counts, kinds);
                 td.num {
-                    // No filter selects the events that have an empty key.
+                    // Do not link a row with an empty key, because no filter selects those events.
                     @if count == 0 || key.is_empty() {
-                        span.muted { (web::number(count)) }
+                        span.muted { (web::format_number(count)) }
                     } @else {
-                        a href=(selection.link(kinds)) { (web::number(count)) }
+                        a href=(selection.link(kinds)) { (web::format_number(count)) }
                     }
                 }
             }
             td.num { (bounce_rate(counts)) }
-            td.num { (report::delay(counts, 50.0)) }
-            td.num { (report::delay(counts, 95.0)) }
+            td.num { (report::format_latency_percentile(counts, 50.0)) }
+            td.num { (report::format_latency_percentile(counts, 95.0)) }
         }
     }
 }
@@ -315,7 +318,7 @@ fn reasons(total: &Counts, all: &Selection) -> Markup {
             @let count = total.bounced(reason);
             tr {
                 td { (reason.to_string().replace('_', " ")) }
-                td.num { (web::number(count)) }
+                td.num { (web::format_number(count)) }
                 td.num { (percent(count, total.by_kind(Kind::Bounced))) }
             }
         }
@@ -331,22 +334,22 @@ mod tests {
     use super::*;
 
     fn query(text: &str) -> Result<ReportQuery, Failure> {
-        query_of(&Params::parse(text.as_bytes()))
+        parse_query(&Params::parse(text.as_bytes()))
     }
 
     #[test]
     fn a_query_is_checked_and_bounded() {
-        let asked = query("by=day&domain=@Shop.Example&tenant=").unwrap();
-        assert_eq!(asked.by, [Dimension::Day]);
-        assert_eq!(asked.domain.as_deref(), Some("shop.example"));
-        assert_eq!((asked.tenant, asked.top), (None, ROWS_MAX));
+        let result = query("by=day&domain=@Shop.Example&tenant=").unwrap();
+        assert_eq!(result.group_by, [Dimension::Day]);
+        assert_eq!(result.domain.as_deref(), Some("shop.example"));
+        assert_eq!((result.tenant, result.top), (None, ROWS_MAX));
         for wrong in ["by=colour", "since=soon", "since=1d&until=2d", "domain=a+b"] {
             assert!(matches!(query(wrong), Err(Failure::Usage(_))), "{wrong}");
         }
     }
 
     #[test]
-    fn a_day_links_to_its_part_of_the_span() {
+    fn day_row_link_is_clamped_to_report_span() {
         let table = Table {
             since_ms: DAY_MS + HOUR_MS,
             ..Table::default()

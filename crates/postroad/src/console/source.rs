@@ -11,7 +11,7 @@ use web::{Page, Params};
 
 use super::{Console, page};
 use crate::admin::actor;
-use crate::admin::queue::content::Source;
+use crate::admin::queue::content::ContentStream;
 use crate::settings::MessageSelector;
 
 pub(super) fn links(id: &str) -> Markup {
@@ -29,19 +29,20 @@ pub(super) async fn show(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Response {
-    let frame = Page::new("Message source", "/messages");
+    let layout = Page::new("Message source", "/messages");
     let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
-        return not_queued(&console, frame);
+        return not_queued(&console, layout);
     };
-    let frame = frame.command(format!("postroad queue show {message} --content"));
-    let reader = match page::read(console.client.read_content(message, actor())).await {
+    let layout = layout.command(format!("postroad queue show {message} --content"));
+    let reader = match page::with_read_timeout(console.client.read_content(message, actor())).await
+    {
         Ok(Some(reader)) => reader,
-        Ok(None) => return not_queued(&console, frame),
-        Err(failure) => return page::respond(&console, frame, Err(failure)),
+        Ok(None) => return not_queued(&console, layout),
+        Err(failure) => return page::respond(&console, layout, Err(failure)),
     };
     if Params::from_uri(&uri).get("download").is_none() {
         let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
-        return (headers, body(Source::new(reader, true))).into_response();
+        return (headers, body(ContentStream::new(reader, true))).into_response();
     }
     let disposition = format!("attachment; filename=\"{message}.eml\"");
     let headers = [
@@ -49,22 +50,22 @@ pub(super) async fn show(
         (header::CONTENT_DISPOSITION, disposition),
         (header::CONTENT_LENGTH, reader.size().to_string()),
     ];
-    (headers, body(Source::new(reader, false))).into_response()
+    (headers, body(ContentStream::new(reader, false))).into_response()
 }
 
 /// Streams the source. An error aborts the response, so that a browser does not treat a partial
 /// message as complete.
-fn body(source: Source) -> Body {
+fn body(source: ContentStream) -> Body {
     Body::from_stream(futures::stream::try_unfold(source, advance))
 }
 
-async fn advance(mut source: Source) -> Result<Option<(Bytes, Source)>, CallError> {
+async fn advance(mut source: ContentStream) -> Result<Option<(Bytes, ContentStream)>, CallError> {
     let chunk = source.chunk().await?;
     Ok(chunk.map(|chunk| (chunk, source)))
 }
 
-fn not_queued(console: &Console, frame: Page) -> Response {
+fn not_queued(console: &Console, layout: Page) -> Response {
     let hint = html! { "The content of a message is kept only while it waits." };
     let content = web::empty("This message is not in the queue.", hint);
-    page::respond(console, frame.status(StatusCode::NOT_FOUND), Ok(content))
+    page::respond(console, layout.status(StatusCode::NOT_FOUND), Ok(content))
 }

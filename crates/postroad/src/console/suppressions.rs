@@ -8,12 +8,12 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use maud::{Markup, html};
-use suppression::{Cause, Entry, Table, normalize_address, normalize_tenant};
+use suppression::{Cause, Entry, SuppressionTable, normalize_address, normalize_tenant};
 use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{read, respond, shell_quote};
+use super::page::{respond, shell_quote, with_read_timeout};
 use super::reports::paging::PAGE_ROWS;
 use crate::admin::suppress::own_tenant;
 use crate::failure::Failure;
@@ -34,12 +34,12 @@ pub(super) fn routes() -> Router<Console> {
 
 /// The criteria of a suppression search.
 struct Search {
-    /// `None`: all tenants.
+    /// The tenant whose list is searched, or `None` for all tenants.
     tenant: Option<String>,
     cause: Option<Cause>,
     /// A part of an address, or `@DOMAIN`, in lower case.
     text: String,
-    /// The text, if it is a whole address.
+    /// The normalized search text, if it is a complete address.
     address: Option<String>,
 }
 
@@ -54,7 +54,7 @@ impl Search {
             tenant: tenant
                 .transpose()
                 .map_err(|error| Failure::Usage(error.to_string()))?,
-            cause: change::cause_of(params)?,
+            cause: change::parse_cause(params)?,
             address: normalize_address(&text).ok(),
             text,
         })
@@ -73,7 +73,8 @@ impl Search {
         !self.text.is_empty() || self.cause.is_some()
     }
 
-    /// One page of the entries that were read, and the cursor of the next page.
+    /// Filters the scanned entries down to one page of matches, and returns it with the cursor of
+    /// the next page.
     fn page(&self, mut entries: Vec<Entry>, has_more: bool) -> (Vec<Entry>, Option<String>) {
         let cursor = |entry: &Entry| format!("{}/{}", entry.tenant, entry.address);
         let mut next = entries.last().filter(|_| has_more).map(cursor);
@@ -117,7 +118,7 @@ async fn find(
     search: &Search,
     after: Option<&str>,
 ) -> Result<(Vec<Entry>, Option<String>), Failure> {
-    let lists = Table::open(&console.client).await?;
+    let lists = SuppressionTable::open(&console.client).await?;
     let tenant = search.tenant.as_deref();
     if let (Some(tenant), Some(address)) = (tenant, &search.address) {
         let entries = lists.covering(tenant, address).await?;
@@ -147,10 +148,10 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
         }
     };
     let after = params.get("after");
-    let found = read(find(&console, &search, after)).await;
+    let found = with_read_timeout(find(&console, &search, after)).await;
     let content = found.map(|(entries, next)| {
         html! {
-            (change::outcome(&params))
+            (change::outcome_notice(&params))
             (form)
             @if entries.is_empty() {
                 (nothing_found(&search, after.is_some(), next.is_some()))
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_page_starts_after_what_was_shown_or_searched() {
+    fn next_page_starts_after_last_shown_or_scanned_entry() {
         let entries: Vec<Entry> = (10..70).map(|n| entry(&format!("{n}@a.example"))).collect();
         let next = |query, has_more| search(query).page(entries.clone(), has_more).1;
         assert_eq!(next("", false).as_deref(), Some("shop/59@a.example"));

@@ -25,13 +25,13 @@ use crate::role::{Probe, Role};
 use crate::{first_start, inbox_smtp, settings, shutdown, up};
 use next_hop::NextHop;
 
-/// The domain of the recipients that fail on demand.
+/// The domain whose recipients simulate failures, such as `bounce@` and `defer@`.
 const TEST_DOMAIN: &str = "catch.test";
 /// Maximum lines buffered for standard output. Further lines are dropped, so that a full pipe does
 /// not block mail.
 const WAITING_LINES_MAX: usize = 10_000;
 
-/// Runs until a signal comes.
+/// Runs `postroad dev` until a shutdown signal arrives.
 pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let data = &settings.data;
     let opened = first_start::open_dev(data)?;
@@ -72,7 +72,7 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
         links: [&[inbox_link][..], console::LINKS].concat(),
     };
     let console = Console {
-        client: up::client(&relay.opened, rpc::Role::Admin, &LocalNodes::default())?,
+        client: up::client(&relay.data_dir, rpc::Role::Admin, &LocalNodes::default())?,
         site: Arc::new(site.clone()),
         files: Some(files),
         resolver: Some(resolver),
@@ -84,10 +84,11 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     };
     let serving = web::serve(web_listener, pages, site, guard);
     let (lines, waiting_lines) = mpsc::sync_channel(WAITING_LINES_MAX);
-    let edge = reachable(smtp);
+    let edge = local_address(smtp);
     let receiving = inbox_smtp::serve(hop_listener, NextHop { inbox, edge, lines });
 
-    // Return paths are signed with a key in the queue, which a new queue cannot store at once.
+    // Report ready only once the queue can store records, because return paths are signed with a
+    // key stored there.
     let clients = relay.clients;
     let probe = Probe::new("inbox", move || {
         let is_ready = clients.iter().all(|client| client.records().available());
@@ -108,10 +109,10 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let mut stages = relay.stages;
     stages.push(vec![Role { probe, stop, task }]);
 
-    let certificate = relay.opened.tls_dir().join("tls.crt");
+    let certificate = relay.data_dir.tls_dir().join("tls.crt");
     let announce = move || {
         println!("SMTP   {smtp}");
-        println!("Web    http://{}/inbox", reachable(web_address));
+        println!("Web    http://{}/inbox", local_address(web_address));
         println!(
             "TLS    {starttls} (STARTTLS, certificate in {})",
             certificate.display()
@@ -133,7 +134,8 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     shutdown::run(stages, announce).await
 }
 
-/// The defaults of `up`, without its environment variables.
+/// Builds the `postroad up` settings for `postroad dev` from the defaults, ignoring environment
+/// variables.
 fn up_settings(dev: &settings::Dev, files: &Path) -> Result<settings::Up, Failure> {
     let defaults = settings::Up::augment_args(clap::Command::new("up"))
         .mut_args(|flag| flag.env(None))
@@ -149,9 +151,9 @@ fn up_settings(dev: &settings::Dev, files: &Path) -> Result<settings::Up, Failur
     })
 }
 
-/// One edge for each of the two addresses. The first offers no STARTTLS, because some clients use
-/// it whenever it is offered, and then refuse the certificate.
-fn edges(config: edge::Config) -> Vec<edge::Config> {
+/// Returns one edge config for each of the two listen addresses. The first offers no STARTTLS,
+/// because some clients use it whenever it is offered, and then reject the certificate.
+fn edge_configs(config: edge::Config) -> Vec<edge::Config> {
     let modes = [
         edge::StartTlsPolicy::Never,
         edge::StartTlsPolicy::WithCertificates,
@@ -159,7 +161,7 @@ fn edges(config: edge::Config) -> Vec<edge::Config> {
     let edge = |(address, starttls): (&SocketAddr, edge::StartTlsPolicy)| edge::Config {
         listen: vec![*address],
         starttls,
-        any_login: true,
+        accept_any_login: true,
         ..config.clone()
     };
     config.listen.iter().zip(modes).map(edge).collect()
@@ -181,7 +183,7 @@ fn pages(console: Console, inbox: Inbox, try_command: String) -> axum::Router {
 
 fn try_command(smtp: SocketAddr) -> String {
     let command = "postroad send --from alice@example.com --to bob@example.com";
-    match reachable(smtp).to_string().as_str() {
+    match local_address(smtp).to_string().as_str() {
         "127.0.0.1:2525" => command.into(),
         server => format!("{command} --server '{server}'"),
     }
@@ -194,7 +196,7 @@ fn bind(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// The address at which a client on this machine reaches a listener.
-fn reachable(listener: SocketAddr) -> SocketAddr {
+fn local_address(listener: SocketAddr) -> SocketAddr {
     if listener.ip().is_unspecified() {
         (Ipv4Addr::LOCALHOST, listener.port()).into()
     } else {

@@ -8,35 +8,40 @@ use message::{EnhancedCode, Envelope, Mailbox, Reply};
 use smtp::server::Answer;
 
 use super::{TEST_DOMAIN, reports};
-use crate::inbox_smtp::{self, Receiver};
+use crate::inbox_smtp::{self, MailReceiver};
 
-/// What all connections share.
+/// State shared by all connections to the SMTP server that receives mail for `postroad dev`.
 pub struct NextHop {
     pub inbox: Inbox,
-    /// The edge that receives late bounces and complaints.
+    /// Address of the edge node to which simulated late bounces and complaints are submitted.
     pub edge: SocketAddr,
     /// Receives one log line per message.
     pub lines: SyncSender<String>,
 }
 
-impl Receiver for NextHop {
+impl MailReceiver for NextHop {
     fn recipient(&self, recipient: &Mailbox) -> Answer {
         answer_recipient(recipient)
     }
 
     async fn store(&self, envelope: &Envelope, content: Vec<u8>) -> Answer {
-        let due = envelope.recipients.iter().filter_map(|recipient| {
+        let feedback = envelope.recipients.iter().filter_map(|recipient| {
             let kind = match test_name(recipient)?.as_str() {
-                "late-bounce" => reports::Kind::LateBounce,
-                "complaint" => reports::Kind::Complaint,
+                "late-bounce" => reports::FeedbackKind::LateBounce,
+                "complaint" => reports::FeedbackKind::Complaint,
                 _ => return None,
             };
-            reports::Report::new(kind, envelope.return_path.mailbox()?, recipient, &content)
+            reports::FeedbackMessage::new(
+                kind,
+                envelope.return_path.mailbox()?,
+                recipient,
+                &content,
+            )
         });
-        let due: Vec<reports::Report> = due.collect();
+        let feedback: Vec<reports::FeedbackMessage> = feedback.collect();
         let recipients: Vec<String> = envelope.recipients.iter().map(Mailbox::to_string).collect();
         let to = recipients.join(", ");
-        let summary = match inbox_smtp::add(&self.inbox, envelope, content).await {
+        let summary = match inbox_smtp::store_in_inbox(&self.inbox, envelope, content).await {
             Ok(summary) => summary,
             Err(reply) => return Answer::Refuse(reply),
         };
@@ -45,7 +50,7 @@ impl Receiver for NextHop {
         let _ = self
             .lines
             .try_send(message::escape::line(&line).into_owned());
-        for report in due {
+        for report in feedback {
             tokio::spawn(report.send(self.edge));
         }
         Answer::Committed(Reply::queued_as(id))

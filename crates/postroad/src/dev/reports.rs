@@ -9,28 +9,35 @@ use message::{Envelope, Mailbox, ReversePath};
 use crate::admin;
 use crate::failure::Failure;
 
-/// Lets the delivery settle first, so that the events are in their natural order.
+/// Delay before sending simulated feedback. Lets the delivery be recorded first, so that the events
+/// are in their natural order.
 const DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of feedback to generate.
 #[derive(Clone, Copy)]
-pub enum Kind {
+pub enum FeedbackKind {
     LateBounce,
     Complaint,
 }
 
 /// A bounce or complaint that is ready to send.
-pub struct Report {
+pub struct FeedbackMessage {
     to: Mailbox,
     content: String,
 }
 
-impl Report {
-    /// A report about `message`. `None` if its return path is not a signed one.
-    pub fn new(kind: Kind, path: &Mailbox, recipient: &Mailbox, message: &[u8]) -> Option<Report> {
+impl FeedbackMessage {
+    /// Builds a bounce or complaint about `message`. Returns `None` if `path` is not a signed
+    /// return path.
+    pub fn new(
+        kind: FeedbackKind,
+        path: &Mailbox,
+        recipient: &Mailbox,
+        message: &[u8],
+    ) -> Option<FeedbackMessage> {
         message::feedback::token(path)?;
         let (subject, subtype, fields) = match kind {
-            Kind::LateBounce => (
+            FeedbackKind::LateBounce => (
                 "Undelivered mail",
                 "delivery-status",
                 format!(
@@ -39,7 +46,7 @@ impl Report {
                      Diagnostic-Code: smtp; 550 5.1.1 User unknown\r\n"
                 ),
             ),
-            Kind::Complaint => (
+            FeedbackKind::Complaint => (
                 "Spam complaint",
                 "feedback-report",
                 format!(
@@ -62,7 +69,7 @@ impl Report {
              --{boundary}--\r\n"
         );
         let to = path.clone();
-        Some(Report { to, content })
+        Some(FeedbackMessage { to, content })
     }
 
     /// Submits the message to the edge and logs any failure.

@@ -7,7 +7,8 @@ use std::path::Path;
 use crate::failure::Failure;
 use crate::secret_files::SECRETS;
 
-/// Writes the resources for an inbox on this loopback port, and a DKIM key unless there is one.
+/// Writes the resources that route all mail to an inbox on this loopback port, and generates a DKIM
+/// key if none exists.
 pub fn write(dir: &Path, inbox_port: u16) -> Result<(), Failure> {
     write_files(dir, inbox_port)
         .map_err(|error| Failure::Failed(format!("cannot write to {}: {error}", dir.display())))

@@ -10,15 +10,16 @@ use serde_json::{Value, json};
 
 use super::Args;
 use crate::admin::print_json;
-use crate::admin::table::{plain, table};
+use crate::admin::table::{sanitize, table};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::settings::Output;
 
-/// Bytes of the file: as many as `postroad send` reads, and more than large receivers accept.
+/// Maximum size of the message file in bytes. Equal to the limit of `postroad send`, and more than
+/// large receivers accept.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// A finding with its verdict, which decides the exit code as it does for a domain.
+/// A message check's finding with its verdict. The worst verdict decides the exit code.
 struct Row {
     finding: Finding,
     verdict: Verdict,
@@ -47,7 +48,7 @@ impl Row {
 pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
     let name = path.display().to_string();
     let message = read(path)
-        .map_err(|error| Failure::Failed(format!("cannot read {}: {error}", plain(&name))))?;
+        .map_err(|error| Failure::Failed(format!("cannot read {}: {error}", sanitize(&name))))?;
     let resolver = if args.resolver.is_empty() {
         Resolver::system()
     } else {
@@ -55,9 +56,9 @@ pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
     };
     let now = util::clock::unix_seconds();
     let verified = checks::verify_signatures(&message, resolver, now).await;
-    let findings = checks::examine(&message).into_iter();
-    let mut rows: Vec<Row> = findings.chain(verified.decided).map(Row::new).collect();
-    rows.extend(verified.unanswered.into_iter().map(|finding| Row {
+    let findings = checks::check_message(&message).into_iter();
+    let mut rows: Vec<Row> = findings.chain(verified.conclusive).map(Row::new).collect();
+    rows.extend(verified.lookup_failures.into_iter().map(|finding| Row {
         finding,
         verdict: Verdict::Unknown,
     }));
@@ -69,14 +70,14 @@ pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
         Output::Table => print!("{}", to_text(&rows)),
     }
     let count = verdicts().filter(|verdict| *verdict == worst).count();
-    let these = format!("{count} of {} checks of the message", rows.len());
+    let summary = format!("{count} of {} checks of the message", rows.len());
     match worst {
         Verdict::Pass | Verdict::Warn => Ok(()),
         Verdict::Fail => Err(Failure::Failed(format!(
-            "{these} failed; follow their remedies"
+            "{summary} failed; follow their remedies"
         ))),
         Verdict::Unknown => Err(Failure::Unreachable(format!(
-            "{these} got no answer; try again, or ask another name server with --resolver"
+            "{summary} got no answer; try again, or ask another name server with --resolver"
         ))),
     }
 }
@@ -103,11 +104,11 @@ fn to_json(name: &str, worst: Verdict, rows: &[Row]) -> Value {
     json!({ "message": name, "verdict": worst.as_str(), "checks": checks })
 }
 
-/// A table, followed by the remedies.
+/// Formats the findings as a table, followed by the remedies.
 fn to_text(rows: &[Row]) -> String {
     let cells = |row: &Row| {
         let cells = [row.finding.check, row.label(), row.finding.text.as_str()];
-        cells.map(plain).to_vec()
+        cells.map(sanitize).to_vec()
     };
     let cells: Vec<Vec<String>> = rows.iter().map(cells).collect();
     let mut text = table(&["CHECK", "VERDICT", "FOUND"], &cells);

@@ -1,21 +1,22 @@
-//! Builds the subject of `postroad doctor` from the flags, falling back to the resources.
+//! Builds the domain and relay setup that `postroad doctor` checks from the flags, falling back to
+//! the resources.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
-use ::doctor::{Selector, Subject};
+use ::doctor::{CheckTarget, Selector};
 use resource::{Catalog, HostnameCandidates, Route, apex, parse_domain, parse_hostname};
 
 use super::Args;
 use crate::admin::key_files;
-use crate::admin::table::plain;
+use crate::admin::table::sanitize;
 use crate::failure::Failure;
 
 /// A domain that is never declared, used to look up the default route.
-const OTHER_DOMAIN: &str = "other.invalid";
+const UNDECLARED_DOMAIN: &str = "other.invalid";
 
-/// Returns the subject and the name servers configured in the resources.
-pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
+/// Returns the domain and relay setup to check, and the name servers configured in the resources.
+pub fn from_args(args: &Args) -> Result<(CheckTarget, Vec<SocketAddr>), Failure> {
     let domain = args.domain.as_deref().unwrap_or_default();
     let domain = parse_domain(domain.trim()).map_err(Failure::usage)?;
     let host = |flag: &str, text: &Option<String>| {
@@ -25,9 +26,9 @@ pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
     let (ehlo, mx) = (host("--ehlo", &args.ehlo)?, host("--mx", &args.mx)?);
     let selectors = args.selector.iter().map(|text| selector(text));
     let selectors: Vec<String> = selectors.collect::<Result<_, _>>()?;
-    let mut subject = Subject {
+    let mut subject = CheckTarget {
         domain,
-        ..Subject::default()
+        ..CheckTarget::default()
     };
     let mut signer = subject.domain.clone();
     let mut servers = Vec::new();
@@ -74,7 +75,7 @@ fn selector(text: &str) -> Result<String, Failure> {
 
 /// Fills in the subject from the catalog, except for its DKIM keys. Returns whether the domain is
 /// declared.
-pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
+pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
     let domain = subject.domain.as_str();
     let sender = catalog.outbound_declaration(domain);
     let inbound = catalog.inbound(domain);
@@ -89,7 +90,7 @@ pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
             ..HostnameCandidates::default()
         };
         pool.or(names.cluster)
-            .map(|_| names.decide().name.to_owned())
+            .map(|_| names.select().name.to_owned())
     };
     subject.ehlo = name(catalog.delivery_hostname());
     subject.mx = name(catalog.edge_hostname());
@@ -104,11 +105,11 @@ pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
 }
 
 /// Fills in the subject from a resource directory, and returns the directory's catalog.
-pub fn load_from_directory(dir: &Path, subject: &mut Subject) -> Result<Catalog, Failure> {
+pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Catalog, Failure> {
     let (compiled, _) = crate::resource_dir::compile_dir(dir).map_err(Failure::failed)?;
     let catalog = compiled.catalog();
     let domain = subject.domain.clone();
-    if !describe(&catalog, subject) {
+    if !fill_from_catalog(&catalog, subject) {
         warn(&format!(
             "{} has no RelayDomain for {domain}",
             dir.display()
@@ -144,13 +145,13 @@ fn has_smart_host(catalog: &Catalog, sender: &str, domain: &str) -> bool {
     let accounts = catalog.accounts().map(|account| &*account.tenant);
     let mut tenants = networks.chain(accounts).chain([""]);
     tenants.any(|tenant| {
-        let route = catalog.route_from(OTHER_DOMAIN, u64::MAX, tenant, Some(domain));
+        let route = catalog.route_from(UNDECLARED_DOMAIN, u64::MAX, tenant, Some(domain));
         matches!(route, Route::SmartHosts(_))
     })
 }
 
 fn warn(text: &str) {
-    eprintln!("warning: {}", plain(&keys::redact_keys(text)));
+    eprintln!("warning: {}", sanitize(&keys::redact_keys(text)));
 }
 
 #[cfg(test)]
@@ -165,9 +166,9 @@ mod tests {
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\nspec: {{domain: shop.example, inbound: {inbound}}}\n"
             );
             std::fs::write(dir.path().join("shop.yaml"), text).unwrap();
-            let mut subject = Subject {
+            let mut subject = CheckTarget {
                 domain: "shop.example".into(),
-                ..Subject::default()
+                ..CheckTarget::default()
             };
             assert!(load_from_directory(dir.path(), &mut subject).is_ok());
             assert_eq!(subject.inbound, expected, "{inbound}");

@@ -13,20 +13,21 @@ use rpc::{NodeTls, Role, pki};
 use super::{Installation, io_failure, pki_dir};
 use crate::failure::Failure;
 
-/// A certificate with less remaining validity is renewed. Certificates last 365 days, so renewal is
-/// exercised every two months, and a failure leaves most of a year to fix it.
+/// A certificate with less remaining validity than this is renewed. Certificates last 365 days, so
+/// renewal is exercised every two months, and a failure leaves most of a year to fix it.
 const REMAINING_VALIDITY_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
 /// Interval between renewal checks while an `up` runs. Short compared with
 /// `REMAINING_VALIDITY_MIN`, and failures are logged once a day.
 pub const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the wall clock is checked for a jump, which can invalidate every certificate.
-const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(2);
-/// A larger step of the wall clock is a jump. Certificates are backdated by far more.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A wall clock change larger than this counts as a jump and triggers a certificate check.
+/// Certificates are backdated by far more.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
 
 /// The node or client that a certificate is issued to.
-struct Holder {
+struct CertificateHolder {
     role: Role,
     /// The name in the certificate.
     name: String,
@@ -34,15 +35,15 @@ struct Holder {
     dir: String,
 }
 
-fn holders(installation: &Installation) -> Vec<Holder> {
-    let mut all: Vec<Holder> = [Role::Edge, Role::Delivery, Role::Admin]
-        .map(|role| Holder {
+fn holders(installation: &Installation) -> Vec<CertificateHolder> {
+    let mut all: Vec<CertificateHolder> = [Role::Edge, Role::Delivery, Role::Admin]
+        .map(|role| CertificateHolder {
             role,
             name: "up".to_owned(),
             dir: role.to_string(),
         })
         .into();
-    all.extend(installation.nodes.iter().map(|node| Holder {
+    all.extend(installation.nodes.iter().map(|node| CertificateHolder {
         role: Role::Queue,
         name: node.node.to_string(),
         dir: format!("queue-{}", node.node),
@@ -52,19 +53,19 @@ fn holders(installation: &Installation) -> Vec<Holder> {
 
 /// Creates the CA and all certificates in a temporary directory and renames it, so that a crash
 /// leaves all or nothing.
-pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
-    let (new, place) = (data.join("pki.new"), data.join("pki"));
-    for leftover in [&new, &place] {
+pub fn create_all(data: &Path, installation: &Installation) -> Result<(), Failure> {
+    let (new, target) = (data.join("pki.new"), data.join("pki"));
+    for leftover in [&new, &target] {
         if leftover.exists() {
             fs::remove_dir_all(leftover).map_err(|e| io_failure("remove", leftover, e))?;
         }
     }
     let ca = new.join("ca");
     pki::init(&installation.cluster_id, &ca).map_err(Failure::failed)?;
-    for Holder { role, name, dir } in holders(installation) {
+    for CertificateHolder { role, name, dir } in holders(installation) {
         pki::issue(&ca, role, &name, &new.join(dir)).map_err(Failure::failed)?;
     }
-    fs::rename(&new, &place).map_err(|e| io_failure("create", &place, e))
+    fs::rename(&new, &target).map_err(|e| io_failure("create", &target, e))
 }
 
 /// Renews the certificates periodically. Otherwise, reconnections would fail after a year of
@@ -73,8 +74,8 @@ pub async fn renew_periodically(data: PathBuf, installation: Installation, every
     loop {
         sleep_unless_clock_jumps(every, SystemTime::now).await;
         let (data, installation) = (data.clone(), installation.clone());
-        let look = move || renew(&data, &installation, SystemTime::now());
-        let outcome = match tokio::task::spawn_blocking(look).await {
+        let check = move || renew(&data, &installation, SystemTime::now());
+        let outcome = match tokio::task::spawn_blocking(check).await {
             Ok(outcome) => outcome,
             Err(error) => Err(Failure::failed(error)),
         };
@@ -90,7 +91,7 @@ pub async fn renew_periodically(data: PathBuf, installation: Installation, every
 async fn sleep_unless_clock_jumps(time: Duration, wall: impl Fn() -> SystemTime) {
     let (start, wall_at_start) = (tokio::time::Instant::now(), wall());
     while start.elapsed() < time {
-        tokio::time::sleep(time.min(CLOCK_CHECK_EVERY)).await;
+        tokio::time::sleep(time.min(CLOCK_CHECK_INTERVAL)).await;
         let step = wall().duration_since(wall_at_start + start.elapsed());
         if step.unwrap_or_else(|back| back.duration()) > CLOCK_STEP_MAX {
             return;
@@ -105,7 +106,7 @@ async fn sleep_unless_clock_jumps(time: Duration, wall: impl Fn() -> SystemTime)
 pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Result<(), Failure> {
     for holder in holders(installation) {
         let dir = pki_dir(data, &holder.dir);
-        match condition(&dir, now) {
+        match certificate_state(&dir, now) {
             CertificateState::Good => {}
             // The old certificate is valid for months, so a failure must not prevent startup.
             CertificateState::ExpiresSoon => {
@@ -113,8 +114,11 @@ pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Resul
                     tracing::warn!(%failure, dir = %dir.display(), "a certificate could not be renewed; it is tried again");
                 }
             }
-            CertificateState::Unusable(why) => {
-                tracing::warn!(why, "a certificate cannot be used; another one is made");
+            CertificateState::Unusable(reason) => {
+                tracing::warn!(
+                    why = reason,
+                    "a certificate cannot be used; another one is made"
+                );
                 replace(data, &holder, &dir)?;
             }
         }
@@ -129,7 +133,7 @@ enum CertificateState {
     Unusable(String),
 }
 
-fn condition(dir: &Path, now: SystemTime) -> CertificateState {
+fn certificate_state(dir: &Path, now: SystemTime) -> CertificateState {
     // Loading reads all three files and checks that they match and are currently valid.
     if let Err(error) = NodeTls::load(dir) {
         return CertificateState::Unusable(error.to_string());
@@ -149,7 +153,7 @@ fn condition(dir: &Path, now: SystemTime) -> CertificateState {
 /// Issues a certificate in a temporary directory and moves its files into place one by one. A crash
 /// in between leaves a mismatched key and certificate, which the next check repairs. Running nodes
 /// keep the old pair until both files are replaced.
-fn replace(data: &Path, holder: &Holder, dir: &Path) -> Result<(), Failure> {
+fn replace(data: &Path, holder: &CertificateHolder, dir: &Path) -> Result<(), Failure> {
     let new = dir.with_extension("new");
     if new.exists() {
         fs::remove_dir_all(&new).map_err(|e| io_failure("remove", &new, e))?;
@@ -158,8 +162,8 @@ fn replace(data: &Path, holder: &Holder, dir: &Path) -> Result<(), Failure> {
     pki::issue(&data.join("pki/ca"), role, name, &new).map_err(Failure::failed)?;
     fs::create_dir_all(dir).map_err(|e| io_failure("create", dir, e))?;
     for file in [pki::CA_CERTIFICATE, pki::NODE_KEY, pki::NODE_CERTIFICATE] {
-        let place = dir.join(file);
-        fs::rename(new.join(file), &place).map_err(|e| io_failure("replace", &place, e))?;
+        let target = dir.join(file);
+        fs::rename(new.join(file), &target).map_err(|e| io_failure("replace", &target, e))?;
     }
     fs::remove_dir(&new).map_err(|e| io_failure("remove", &new, e))?;
     tracing::info!(%role, name, "made a new certificate");
@@ -174,7 +178,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
     /// Returns a data directory after its first start, and the edge's certificate directory.
-    fn place() -> (tempfile::TempDir, PathBuf) {
+    fn fresh_data_dir() -> (tempfile::TempDir, PathBuf) {
         let data = tempfile::tempdir().unwrap();
         drop(open(data.path(), None).unwrap());
         let edge = pki_dir(data.path(), "edge");
@@ -208,9 +212,9 @@ mod tests {
             let other = dir.with_file_name("delivery").join(pki::NODE_KEY);
             fs::copy(other, dir.join(pki::NODE_KEY)).unwrap();
         };
-        let harms: [&dyn Fn(&Path); 3] = [&moved_away, &without_certificate, &key_of_another];
-        for (n, harm) in harms.into_iter().enumerate() {
-            let (data, edge) = place();
+        let corruptions: [&dyn Fn(&Path); 3] = [&moved_away, &without_certificate, &key_of_another];
+        for (n, harm) in corruptions.into_iter().enumerate() {
+            let (data, edge) = fresh_data_dir();
             harm(&edge);
             assert!(NodeTls::load(&edge).is_err(), "harm {n}");
             drop(open(data.path(), None).unwrap());
@@ -221,7 +225,7 @@ mod tests {
 
     #[test]
     fn startup_renews_only_expiring_certificates() {
-        let (data, edge) = place();
+        let (data, edge) = fresh_data_dir();
         let first = certificate(&edge);
         drop(open(data.path(), None).unwrap());
         assert_eq!(certificate(&edge), first);
@@ -234,7 +238,7 @@ mod tests {
 
     #[test]
     fn valid_certificate_is_kept_without_ca_key() {
-        let (data, edge) = place();
+        let (data, edge) = fresh_data_dir();
         let old = install_expiring_certificate(data.path(), &edge);
         fs::remove_file(data.path().join("pki/ca").join(pki::CA_KEY)).unwrap();
         drop(open(data.path(), None).unwrap());
@@ -256,14 +260,18 @@ mod tests {
 
     #[tokio::test]
     async fn running_up_renews_certificates() {
-        let (data, edge) = place();
+        let (data, edge) = fresh_data_dir();
         let opened = open(data.path(), None).unwrap();
         let old = install_expiring_certificate(data.path(), &edge);
-        let (dir, often) = (data.path().to_owned(), Duration::from_millis(1));
-        let following = tokio::spawn(renew_periodically(dir, opened.installation.clone(), often));
+        let (dir, interval) = (data.path().to_owned(), Duration::from_millis(1));
+        let following = tokio::spawn(renew_periodically(
+            dir,
+            opened.installation.clone(),
+            interval,
+        ));
         let renewed = async {
             while certificate(&edge) == old {
-                tokio::time::sleep(often).await;
+                tokio::time::sleep(interval).await;
             }
         };
         let time_limit = Duration::from_secs(60);

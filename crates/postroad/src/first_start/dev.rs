@@ -1,5 +1,5 @@
-//! Keeps the data directories of `dev` and `up` apart. `up` would send test mail to real people,
-//! and `dev` would put real mail into its inbox.
+//! Keeps the data directories of `postroad dev` and `postroad up` apart. Otherwise `up` would send
+//! test mail to real people, and `dev` would put real mail into its inbox.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -10,16 +10,17 @@ use crate::failure::Failure;
 use crate::private;
 use crate::settings::{DATA_DEFAULT, DEV_DATA_DEFAULT};
 
-/// The file that marks a directory of `dev`.
+/// Name of the file that marks a data directory as belonging to `postroad dev`.
 const MARKER_FILE: &str = "DEV";
 
 /// Opens the data directory of `dev`, and marks it before anything else is stored there.
 pub fn open_dev(data: &Path) -> Result<DataDir, Failure> {
-    // First without the lock, so that a foreign directory is left untouched.
-    refuse_foreign(data)?;
-    private::directory(data, &private::UP)?;
+    // Check before creating the lock file too, so that a directory not made by `postroad dev` is
+    // left untouched.
+    reject_non_dev_directory(data)?;
+    private::prepare_data_dir(data, &private::UP)?;
     let lock = lock(data)?;
-    refuse_foreign(data)?;
+    reject_non_dev_directory(data)?;
     let mark = data.join(MARKER_FILE);
     File::create(&mark)
         .and_then(|_| File::open(data)?.sync_all())
@@ -27,9 +28,10 @@ pub fn open_dev(data: &Path) -> Result<DataDir, Failure> {
     open_locked(data, None, lock)
 }
 
-/// The directory in which commands look for a queue: `data`, unless that is the default and does
-/// not exist, and a `dev` runs in its own default. A stopped `up` is never replaced by `dev`.
-pub fn find(data: &Path) -> &Path {
+/// Returns the data directory in which admin commands look for a queue. That is `data`, unless
+/// `data` is the default, does not exist, and `postroad dev` is running in its own default
+/// directory. A stopped `postroad up` is never replaced by `dev`.
+pub fn resolve_data_dir(data: &Path) -> &Path {
     let dev = Path::new(DEV_DATA_DEFAULT);
     let is_absent = matches!(data.try_exists(), Ok(false));
     if data == Path::new(DATA_DEFAULT) && is_absent && running::is_locked(dev) {
@@ -39,8 +41,8 @@ pub fn find(data: &Path) -> &Path {
     }
 }
 
-pub(super) fn refuse_marked(data: &Path) -> Result<(), Failure> {
-    if is_marked(data)? {
+pub(super) fn reject_dev_directory(data: &Path) -> Result<(), Failure> {
+    if has_dev_marker(data)? {
         return Err(Failure::usage(format!(
             "{} belongs to `postroad dev` and may hold test mail, which `up` would send; \
              give another --data",
@@ -50,7 +52,7 @@ pub(super) fn refuse_marked(data: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn refuse_foreign(data: &Path) -> Result<(), Failure> {
+fn reject_non_dev_directory(data: &Path) -> Result<(), Failure> {
     let mut entries = match fs::read_dir(data) {
         Ok(entries) => entries.flatten(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -58,7 +60,7 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     };
     let is_empty =
         entries.all(|entry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found")));
-    if is_empty || is_marked(data)? {
+    if is_empty || has_dev_marker(data)? {
         return Ok(());
     }
     Err(Failure::usage(format!(
@@ -67,7 +69,7 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     )))
 }
 
-fn is_marked(data: &Path) -> Result<bool, Failure> {
+fn has_dev_marker(data: &Path) -> Result<bool, Failure> {
     let mark = data.join(MARKER_FILE);
     mark.try_exists()
         .map_err(|error| io_failure("read", &mark, error))

@@ -1,4 +1,5 @@
-//! Whether an `up` runs: it holds an exclusive lock on the file `LOCK` of its data directory.
+//! Detects whether `postroad up` is running, by its exclusive lock on the file `LOCK` in its data
+//! directory.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,14 +8,14 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Number of lock attempts on each side, a quarter of a second in total.
-const TRIES: u32 = 10;
+/// Number of attempts to take or test the data directory lock, a quarter of a second in total.
+const LOCK_ATTEMPTS: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// Takes the lock for `up`. It retries, because [`is_stopped`] holds the lock for a moment.
 pub(super) fn lock(file: &File) -> rustix::io::Result<()> {
     let try_lock = || flock(file, FlockOperation::NonBlockingLockExclusive);
-    for _ in 1..TRIES {
+    for _ in 1..LOCK_ATTEMPTS {
         if try_lock().is_ok() {
             return Ok(());
         }
@@ -23,10 +24,10 @@ pub(super) fn lock(file: &File) -> rustix::io::Result<()> {
     try_lock()
 }
 
-/// Whether it is certain that no `up` uses the directory. It retries, because a script may have
-/// started one just before.
+/// Returns true only if it is certain that no `postroad up` uses the directory. Checks several
+/// times, because a script may have just started one.
 pub fn is_stopped(data: &Path) -> bool {
-    for _ in 0..TRIES {
+    for _ in 0..LOCK_ATTEMPTS {
         // A missing file proves nothing: this may be a partial copy of a directory that is in use.
         let is_free = File::open(data.join("LOCK"))
             .is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok());

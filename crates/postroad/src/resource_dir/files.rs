@@ -29,15 +29,16 @@ const SUBDIR_ENTRIES_MAX: usize = 1000;
 const SECRETS: &str = "secrets";
 /// The API group prefix that every resource contains and unrelated files like `package.json` do
 /// not.
-const GROUP: &str = "postroad.dev/v";
-/// Name of the file with a pool, as the operator writes it.
-const POOL: &str = "pool.yaml";
+const API_GROUP_PREFIX: &str = "postroad.dev/v";
+/// Name of the file in which the operator writes a node's pool resource.
+const POOL_FILE: &str = "pool.yaml";
 /// Variants of the pool file with fields that older versions reject, under names that those
 /// versions ignore. The operator writes them. The last one that exists is used.
-const NEWER_POOLS: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
-/// Fields that a resource may begin with.
-const FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
-/// Bytes of an unrecognized file searched for [`GROUP`], which appears at the start of a resource.
+const NEWER_POOL_FILES: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
+/// Top-level fields that a resource file may begin with, in lower case.
+const LEADING_FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
+/// Bytes of an unrecognized file searched for [`API_GROUP_PREFIX`], which appears at the start of a
+/// resource.
 const PEEK_BYTES: u64 = 4096;
 
 /// Identifies a directory's state without reading the files.
@@ -65,7 +66,7 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
         let bytes = match read_file(&file) {
             Ok(bytes) => bytes,
             Err(ReadError::Io(source)) => return Err(DirError::io(&file, source)),
-            Err(error) if is_always_read(&file) || peek(&file).contains(GROUP) => {
+            Err(error) if is_always_read(&file) || peek(&file).contains(API_GROUP_PREFIX) => {
                 let fault = format!("{error}; split it into several files");
                 return Err(DirError::Text { path: file, fault });
             }
@@ -83,7 +84,7 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
             }
             Err(fault) => return Err(DirError::Text { path: file, fault }),
         };
-        if !is_always_read(&file) && !text.to_ascii_lowercase().contains(GROUP) {
+        if !is_always_read(&file) && !text.to_ascii_lowercase().contains(API_GROUP_PREFIX) {
             files.others.push(name);
             continue;
         }
@@ -106,11 +107,11 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
 pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
     let mut files = Fingerprint::new();
     for file in entries(path)? {
-        if !ending(&file).is_some_and(|ending| is_resource_extension(&ending)) {
+        if !extension_of(&file).is_some_and(|ending| is_resource_extension(&ending)) {
             continue;
         }
-        let mut newer = NEWER_POOLS.iter().map(|name| path.join(name));
-        let file = match name_of(&file) == POOL {
+        let mut newer = NEWER_POOL_FILES.iter().map(|name| path.join(name));
+        let file = match name_of(&file) == POOL_FILE {
             true => newer.rfind(|newer| newer.exists()).unwrap_or(file),
             false => file,
         };
@@ -143,7 +144,7 @@ fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
 fn is_always_read(file: &Path) -> bool {
     let ending = file.extension();
     ending.is_some_and(|ending| ending == "yaml" || ending == "yml")
-        || NEWER_POOLS.contains(&name_of(file).as_str())
+        || NEWER_POOL_FILES.contains(&name_of(file).as_str())
 }
 
 /// Returns notes about ignored entries that look as if they were meant to be read.
@@ -151,7 +152,7 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
     let mut notes = Vec::new();
     for entry in entries(path)? {
         let name = name_of(&entry);
-        // Kubernetes keeps the versions of a volume under such names.
+        // Skip hidden entries, where Kubernetes keeps the versions of a volume.
         if name.starts_with('.') {
             continue;
         }
@@ -165,7 +166,7 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
             }
             continue;
         }
-        let last = ending(&entry).unwrap_or_default();
+        let last = extension_of(&entry).unwrap_or_default();
         if is_resource_extension(&last)
             || name.ends_with(['~', '#'])
             || INACTIVE_EXTENSIONS.contains(&&*last)
@@ -173,16 +174,17 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
             continue;
         }
         let stem = entry.file_stem().map(Path::new).unwrap_or(&entry);
-        let is_hidden_behind = ending(stem).is_some_and(|inner| is_resource_extension(&inner));
-        let wanted = match is_hidden_behind {
+        let has_inner_extension =
+            extension_of(stem).is_some_and(|inner| is_resource_extension(&inner));
+        let wanted = match has_inner_extension {
             true => name_of(stem),
             false => format!("{}.yaml", name_of(stem)),
         };
-        let is_meant = match EDITOR_EXTENSIONS.contains(&&*last) {
-            true => is_hidden_behind || peek(&entry).contains(GROUP),
+        let looks_intended = match EDITOR_EXTENSIONS.contains(&&*last) {
+            true => has_inner_extension || peek(&entry).contains(API_GROUP_PREFIX),
             false => begins_as_resource(&entry),
         };
-        if is_meant {
+        if looks_intended {
             notes.push(format!(
                 "{name} is not read: save it as plain text under the name {wanted}"
             ));
@@ -203,7 +205,8 @@ fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
         match entry.is_dir() {
             true => levels > 1 && holds_resources(entry, levels - 1, left),
             false => {
-                let may_hold = ending(entry).is_some_and(|ending| is_resource_extension(&ending));
+                let may_hold =
+                    extension_of(entry).is_some_and(|ending| is_resource_extension(&ending));
                 is_always_read(entry) || may_hold && begins_as_resource(entry)
             }
         }
@@ -217,21 +220,21 @@ fn begins_as_resource(file: &Path) -> bool {
     let is_mark = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '#' | '%');
     let mut lines = text.lines().map(|line| line.trim_start_matches(is_mark));
     let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '%']));
-    let begins = |first: &str| FIELDS.iter().any(|field| first.starts_with(field));
-    text.contains(GROUP) && first.is_some_and(begins)
+    let begins = |first: &str| LEADING_FIELDS.iter().any(|field| first.starts_with(field));
+    text.contains(API_GROUP_PREFIX) && first.is_some_and(begins)
 }
 
 /// Returns the start of a file in lower case, or an empty string if it is unreadable.
 fn peek(file: &Path) -> String {
     let mut bytes = Vec::new();
-    // Opening a pipe would wait for its writer.
+    // Open only regular files, because opening a named pipe would block until it has a writer.
     if fs::metadata(file).is_ok_and(|meta| meta.is_file())
         && let Ok(file) = fs::File::open(file)
     {
         // Use whatever was read before an error.
         let _ = file.take(PEEK_BYTES).read_to_end(&mut bytes);
     }
-    // Also handles UTF-16, where every second byte is 0.
+    // Drop NUL bytes, so that ASCII text in UTF-16 can be matched too.
     bytes.retain(|byte| *byte != 0);
     String::from_utf8_lossy(&bytes).to_ascii_lowercase()
 }
@@ -245,7 +248,7 @@ fn name_of(file: &Path) -> String {
     name.to_string_lossy().into_owned()
 }
 
-fn ending(file: &Path) -> Option<String> {
+fn extension_of(file: &Path) -> Option<String> {
     let ending = file.extension()?.to_str()?;
     Some(ending.to_ascii_lowercase())
 }

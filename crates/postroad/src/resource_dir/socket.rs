@@ -19,19 +19,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::{POLL, WatchedDir};
+use super::{POLL_INTERVAL, WatchedDir};
 
 /// Maximum bytes of a rejection cause: one screen, which fits in the socket buffer. The node's log
 /// has the rest.
 const CAUSE_BYTES_MAX: usize = 4096;
 /// Maximum bytes of a response. JSON needs at most six per byte of the cause.
 const RESPONSE_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
-/// The pause after each connection, so that a local user cannot keep the node busy.
+/// Delay after each connection to the status socket, so that a local user cannot keep the node
+/// busy.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Serialize, Deserialize)]
 struct Answer {
-    /// Why the node keeps its previous configuration.
+    /// The reason why the node rejected the directory and keeps its previous config, if so.
     rejected: Option<String>,
 }
 
@@ -73,7 +74,8 @@ async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
     Ok(numbers.map(|number| socket_name(id, number)).collect())
 }
 
-/// The node's side of the socket.
+/// The node's end of the local Unix socket through which commands ask whether a directory change is
+/// in effect.
 pub struct Server {
     files: WatchedDir,
     id: Option<DirId>,
@@ -92,13 +94,13 @@ impl Server {
         server
     }
 
-    /// Answers commands until it is dropped.
+    /// Serves status requests from commands until the future is dropped.
     pub async fn run(mut self) {
         loop {
             let accepted = match &self.listener {
-                Some(listener) => timeout(POLL, listener.accept()).await.ok(),
+                Some(listener) => timeout(POLL_INTERVAL, listener.accept()).await.ok(),
                 None => {
-                    sleep(POLL).await;
+                    sleep(POLL_INTERVAL).await;
                     None
                 }
             };
@@ -107,7 +109,7 @@ impl Server {
             if let (Some(Ok((stream, _))), Some(dir)) = (accepted, dir)
                 && bound_id == self.id
             {
-                // The command may have given up.
+                // Ignore write errors: the command may have timed out and disconnected.
                 let _ = self.answer(stream, dir.uid()).await;
             }
             sleep(ACCEPT_PAUSE).await;
@@ -226,9 +228,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_wait_ends_when_every_node_has_the_change() {
-        let place = tempfile::tempdir().unwrap();
-        let (dir, link) = (place.path().join("dir"), place.path().join("link"));
+    async fn wait_returns_once_every_node_applied_the_change() {
+        let tempdir = tempfile::tempdir().unwrap();
+        let (dir, link) = (tempdir.path().join("dir"), tempdir.path().join("link"));
         declare(&dir, "one");
         std::os::unix::fs::symlink(&dir, &link).unwrap();
         assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 0);
@@ -236,7 +238,7 @@ mod tests {
         for path in [&dir, &link] {
             let (files, server) = bind(path).await;
             tokio::spawn(server.run());
-            nodes.push(files.declared);
+            nodes.push(files.catalog);
         }
         declare(&dir, "two");
         assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 2);
@@ -245,12 +247,13 @@ mod tests {
             assert!(catalog.inbound("two.example").is_some());
         }
 
-        // Deployment tools replace the whole directory.
-        fs::rename(&dir, place.path().join("old")).unwrap();
+        // Replace the whole directory, as deployment tools do. The nodes must become reachable
+        // under the new one.
+        fs::rename(&dir, tempdir.path().join("old")).unwrap();
         declare(&dir, "three");
         let found = async {
             while wait_for_nodes(&dir, WAIT).await.unwrap() < 2 {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         timeout(WAIT, found).await.unwrap();

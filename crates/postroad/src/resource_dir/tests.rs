@@ -21,13 +21,13 @@ type CatalogUpdates = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Waits for the next catalog update. Returns the relayed domains and why the config is outdated,
 /// if it is.
-async fn next(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
+async fn next_update(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
     let change = tokio::time::timeout(Duration::from_secs(20), updates.changed()).await;
     change.expect("a change is told").unwrap();
-    now(updates)
+    current_state(updates)
 }
 
-fn now(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
+fn current_state(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
     let catalog = updates.borrow_and_update().clone().unwrap_or_default();
     let mut domains = vec!["one.example", "two.example"];
     domains.retain(|domain| catalog.inbound(domain).is_some());
@@ -36,16 +36,16 @@ fn now(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
 
 #[tokio::test]
 async fn accidental_change_keeps_previous_config_and_is_reported() {
-    let place = tempfile::tempdir().unwrap();
-    let dir = place.path().join("resources");
-    let away = place.path().join("away");
+    let tempdir = tempfile::tempdir().unwrap();
+    let dir = tempdir.path().join("resources");
+    let away = tempdir.path().join("away");
     fs::create_dir(&dir).unwrap();
     write(&dir, "one.yaml", &domain("one", "one.example"));
     write(&dir, "two.yaml", &domain("two", "two.example"));
     let stop = CancellationToken::new();
-    let mut updates = watch_dir(dir.clone(), stop.clone()).await.unwrap().declared;
+    let mut updates = watch_dir(dir.clone(), stop.clone()).await.unwrap().catalog;
     let both = vec!["one.example", "two.example"];
-    assert_eq!(now(&mut updates), (both.clone(), None));
+    assert_eq!(current_state(&mut updates), (both.clone(), None));
 
     let restore = || write(&dir, "one.yaml", &domain("one", "one.example"));
     type Change<'a> = (&'a dyn Fn(), &'a dyn Fn(), &'a str);
@@ -91,41 +91,45 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
     ];
     for (change, restore, reason) in changes {
         change();
-        let (domains, outdated) = next(&mut updates).await;
+        let (domains, outdated) = next_update(&mut updates).await;
         assert_eq!(domains, both, "{reason}");
         let outdated = outdated.expect("it is said");
         assert!(outdated.contains(reason), "{outdated}");
         restore();
-        assert_eq!(next(&mut updates).await, (both.clone(), None), "{reason}");
+        assert_eq!(
+            next_update(&mut updates).await,
+            (both.clone(), None),
+            "{reason}"
+        );
     }
 
     // Deleting a file while others remain counts as intentional, as does any edit of a file.
     fs::remove_file(dir.join("one.yaml")).unwrap();
-    assert_eq!(next(&mut updates).await, (vec!["two.example"], None));
+    assert_eq!(next_update(&mut updates).await, (vec!["two.example"], None));
     write(&dir, "two.yaml", &domain("two", "one.example"));
-    assert_eq!(next(&mut updates).await, (vec!["one.example"], None));
+    assert_eq!(next_update(&mut updates).await, (vec!["one.example"], None));
     // Removing the last domain requires stopping the node, even if pools remain.
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: p}\n";
     write(&dir, "two.yaml", pool);
-    let (domains, outdated) = next(&mut updates).await;
+    let (domains, outdated) = next_update(&mut updates).await;
     assert_eq!(domains, ["one.example"]);
     assert!(outdated.unwrap().contains("no RelayDomain"));
     stop.cancel();
 }
 
 #[tokio::test]
-async fn a_directory_without_resources_is_waited_for() {
+async fn empty_directory_has_no_catalog_until_resources_appear() {
     let dir = tempfile::tempdir().unwrap();
     let mut updates = watch_dir(dir.path().into(), CancellationToken::new())
         .await
         .unwrap()
-        .declared;
+        .catalog;
     assert!(
         updates.borrow_and_update().is_none(),
         "nothing is refused yet"
     );
     write(dir.path(), "one.yaml", &domain("one", "one.example"));
-    assert_eq!(next(&mut updates).await, (vec!["one.example"], None));
+    assert_eq!(next_update(&mut updates).await, (vec!["one.example"], None));
 }
 
 #[tokio::test]
@@ -164,7 +168,8 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
     for name in ["a.yaml", "a.yml", "A.YAML", "a.Yml", "a.json"] {
         assert_eq!(read(name, one.as_bytes()), (1, vec![]), "{name}");
     }
-    // Auxiliary files of editors and other systems, and files of other programs.
+    // Auxiliary files of editors and operating systems, and files of other programs, are ignored
+    // without a note.
     for name in [
         "._a.yaml",
         ".#a.yaml",
@@ -189,7 +194,8 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
         assert_eq!(read(name, one.as_bytes()), (0, vec![note]));
     }
     assert_eq!(read("notes.txt", b"call Bob"), (0, vec![]));
-    // Documentation that shows a resource, and a disabled resource file.
+    // Documentation that shows a resource, and a disabled resource file, are ignored without a
+    // note.
     let manual = format!("# Our relay\nWe write:\n{one}");
     assert_eq!(read("README.md", manual.as_bytes()), (0, vec![]));
     assert_eq!(read("a.yaml.off", one.as_bytes()), (0, vec![]));
@@ -204,7 +210,7 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
 }
 
 #[test]
-fn every_resource_in_the_manual_can_be_used() {
+fn every_resource_in_the_manual_compiles() {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
     let mut shown = 0;
     for page in fs::read_dir(checkout.unwrap().join("docs")).unwrap() {
@@ -265,18 +271,18 @@ async fn removed_domain_keeps_its_smart_host_credentials() {
     let shop = domain("shop", "shop.example").replace("inbound: {}", &outbound);
     write(dir.path(), "shop.yaml", &shop);
     write(dir.path(), "one.yaml", &domain("one", "one.example"));
-    let mut followed = watch_dir(dir.path().into(), CancellationToken::new())
+    let mut watched = watch_dir(dir.path().into(), CancellationToken::new())
         .await
         .unwrap();
-    let logs_in = |followed: &WatchedDir| {
-        let credentials = followed.credentials.borrow();
+    let has_credential = |watched: &WatchedDir| {
+        let credentials = watched.credentials.borrow();
         credentials.get("default/provider").is_some()
     };
-    now(&mut followed.declared);
-    assert!(logs_in(&followed));
+    current_state(&mut watched.catalog);
+    assert!(has_credential(&watched));
     fs::remove_file(dir.path().join("shop.yaml")).unwrap();
-    next(&mut followed.declared).await;
-    assert!(logs_in(&followed));
+    next_update(&mut watched.catalog).await;
+    assert!(has_credential(&watched));
 }
 
 #[test]
@@ -301,7 +307,7 @@ fn newest_pool_file_variant_is_read() {
 #[test]
 fn an_oversized_file_is_refused_by_its_size() {
     let dir = tempfile::tempdir().unwrap();
-    // Sparse, and too large to be read into memory.
+    // Use a sparse file that is too large to read into memory, so only a size check can reject it.
     let read = |name: &str, start: &str| {
         let path = dir.path().join(name);
         fs::write(&path, start).unwrap();

@@ -1,4 +1,4 @@
-//! Applies the suppression rule to the bounces of the shards that a queue node leads.
+//! Applies the automatic suppression rule to bounces from the shards that a queue node leads.
 
 use std::time::{Duration, Instant};
 
@@ -7,21 +7,22 @@ use rpc::{ClientConfig, QueueClient};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::declared::CatalogReceiver;
+use crate::config_watch::CatalogReceiver;
 
-/// Maximum queued bounces, at about 1 kB each. Dropping one only delays a suppression until the
-/// next bounce.
-pub const WAITING_MAX: usize = 8_192;
+/// Maximum bounce events waiting to be checked for suppression, at about 1 kB each. Dropping one
+/// only delays a suppression until the next bounce.
+pub const PENDING_BOUNCES_MAX: usize = 8_192;
 /// Maximum concurrent bounce writes, so that they share log flushes.
 const WRITES_MAX: usize = 16;
-/// How long a new client may take to learn the topology, which says whether the queue keeps
-/// suppressions.
+/// How long a new queue client may take to learn the topology, which shows whether the queue
+/// supports suppression lists.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum interval between failure logs, because an outage fails every write.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until the queue node ends. It connects to the queue when the first bounce arrives.
-pub async fn suppress(
+/// Records bounces for the suppression list until the queue node stops. Connects to the queue when
+/// the first bounce arrives.
+pub async fn record_bounces(
     config: ClientConfig,
     mut bounces: mpsc::Receiver<Event>,
     mut declared: CatalogReceiver,
@@ -38,7 +39,7 @@ pub async fn suppress(
             return;
         };
         let rule = catalog.suppression();
-        batch.retain(|event| suppression::rule_covers(&catalog, &event.recipient));
+        batch.retain(|event| suppression::may_auto_suppress(&catalog, &event.recipient));
         let queue = client.get_or_insert_with(|| QueueClient::new(config.clone()));
         let mut writes = JoinSet::new();
         for event in batch.drain(..) {

@@ -8,8 +8,8 @@ use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Probe, Role, certificate, client, node_name, process_name, serve_alone};
-use crate::declared::{self, CatalogReceiver, ConfigReceivers};
+use super::{Probe, Role, client, load_certificate, node_name, process_name, run_single_role};
+use crate::config_watch::{self, CatalogReceiver, ConfigReceivers};
 use crate::failure::Failure;
 use crate::private;
 use crate::settings::{self, NameServers};
@@ -19,14 +19,15 @@ use crate::telemetry;
 pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[delivery::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
-    let tls = certificate(&settings.node.pki, rpc::Role::Delivery)?;
+    let tls = load_certificate(&settings.node.pki, rpc::Role::Delivery)?;
     let stop = CancellationToken::new();
     let queue = client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Delivery);
-    let followed = declared::follow(files, pool, &queue, settings.seal, role, &stop).await?;
+    let config_receivers =
+        config_watch::watch_config(files, pool, &queue, settings.seal, role, &stop).await?;
     let hostname = process_name(settings.mail.hostname.as_deref())?;
-    private::directory(&settings.data, &private::DELIVERY)?;
+    private::prepare_data_dir(&settings.data, &private::DELIVERY)?;
     let mut config = delivery::Config::new(name, hostname, settings.data);
     config.own_addresses = settings.own_addresses;
     config.own_names = settings.own_names;
@@ -36,9 +37,9 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     config.federated_token_file = settings.resolver.federated_token_file.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
     config.smart_host_any_certificate = settings.smart_host_any_certificate;
-    let resolver = resolver(&settings.resolver.name_servers, &followed.declared)?;
-    let role = delivery(config, queue, resolver, followed);
-    serve_alone(role, settings.admin, metrics).await
+    let resolver = resolver(&settings.resolver.name_servers, &config_receivers.catalog)?;
+    let role = delivery(config, queue, resolver, config_receivers);
+    run_single_role(role, settings.admin, metrics).await
 }
 
 /// Builds the delivery role.
@@ -46,13 +47,13 @@ pub fn delivery(
     mut config: delivery::Config,
     queue: QueueClient,
     resolver: Resolver,
-    followed: ConfigReceivers,
+    config_receivers: ConfigReceivers,
 ) -> Role {
     let ConfigReceivers {
-        declared,
+        catalog: declared,
         keys,
         credentials,
-    } = followed;
+    } = config_receivers;
     config.proxies = net::http::Proxies::from_env();
     let webhooks = webhook::Webhooks {
         node: config.name.clone(),
@@ -70,7 +71,7 @@ pub fn delivery(
     )
     .with_catalog(declared.clone());
     let stop = CancellationToken::new();
-    let leaving = stop.clone();
+    let shutdown = stop.clone();
     let task = Box::pin(async move {
         let delivering = delivery::run(
             config,
@@ -80,7 +81,7 @@ pub fn delivery(
             keys,
             credentials,
             ready_tx,
-            leaving,
+            shutdown,
         );
         delivering.await.map_err(Failure::failed)
     });

@@ -5,12 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ::edge::AddressSource;
-use resource::{AuthUse, ClientAddress, ProcessName};
+use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
 use tokio_util::sync::CancellationToken;
 
-use super::{Probe, Role, certificate, client, node_name, process_name, resolver, serve_alone};
-use crate::declared::{self, CatalogReceiver};
+use super::{
+    Probe, Role, client, load_certificate, node_name, process_name, resolver, run_single_role,
+};
+use crate::config_watch::{self, CatalogReceiver};
 use crate::failure::Failure;
 use crate::settings::Source;
 use crate::{settings, telemetry};
@@ -23,51 +25,52 @@ const SMTP_PORT: u16 = 25;
 pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[edge::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
-    let tls = certificate(&settings.node.pki, rpc::Role::Edge)?;
+    let tls = load_certificate(&settings.node.pki, rpc::Role::Edge)?;
     let stop = CancellationToken::new();
     let queue = client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Edge);
-    let followed = declared::follow(files, pool, &queue, None, role, &stop).await?;
+    let config_receivers =
+        config_watch::watch_config(files, pool, &queue, None, role, &stop).await?;
     let hostname = process_name(settings.mail.hostname.as_deref())?;
-    let between_servers = settings.listen.iter().any(|at| at.port() == SMTP_PORT);
+    let listens_on_port_25 = settings.listen.iter().any(|at| at.port() == SMTP_PORT);
     let mut config = edge_config(&name, hostname, settings.listen, settings.tls, None)?;
-    if !between_servers {
+    if !listens_on_port_25 {
         config.auth = AuthUse::Optional;
     }
     config.is_pod = pool.is_some();
     config.tls_ca = settings.tls_ca;
-    let hidden = AddressSource::Stated(ClientAddress::Unknown);
+    let hidden = AddressSource::Configured(ClientAddress::Unknown);
     set_client_addresses(&settings.clients, &mut config);
     config.client_address = config
         .client_address
         .or(settings.clients_hidden.then_some(hidden));
     config.log_addresses = settings.logs.log_addresses;
-    config.resolver = resolver(&settings.name_servers, &followed.declared)?;
-    let (role, _) = edge(config, queue, followed.declared)?;
-    serve_alone(role, settings.admin, metrics).await
+    config.resolver = resolver(&settings.name_servers, &config_receivers.catalog)?;
+    let (role, _) = edge(config, queue, config_receivers.catalog)?;
+    run_single_role(role, settings.admin, metrics).await
 }
 
-/// Builds an edge node's config and loads its certificates. `keep` is the directory for the
-/// self-signed certificate that is generated if none is given.
+/// Builds an edge node's config and loads its certificates. `self_signed_dir` is the directory for
+/// the self-signed certificate that is generated if none is given.
 pub fn edge_config(
     name: &str,
-    hostname: ProcessName,
+    hostname: ProcessHostnames,
     listen: Vec<SocketAddr>,
     tls: settings::MailTls,
-    keep: Option<&Path>,
+    self_signed_dir: Option<&Path>,
 ) -> Result<edge::Config, Failure> {
     let default = tls.tls_default.as_deref();
     let certificates = match &tls.tls {
         Some(dir) if tls.tls_may_wait => edge::Certificates::load_or_wait(dir, default),
         Some(dir) => edge::Certificates::load(dir, default),
-        // Logins require TLS, so generate a certificate.
-        None => edge::Certificates::self_signed(&own_names(&hostname), keep),
+        // No certificate was given, but logins require TLS, so generate a self-signed one.
+        None => edge::Certificates::self_signed(&own_names(&hostname), self_signed_dir),
     };
     let mut config = edge::Config::new(name, hostname, listen);
     config.certificates = Some(Arc::new(certificates.map_err(Failure::failed)?));
     if tls.tls.is_none() {
-        let file = keep.map(|dir| dir.join("tls.crt").display().to_string());
+        let file = self_signed_dir.map(|dir| dir.join("tls.crt").display().to_string());
         tracing::info!(
             file,
             "clients that log in get a self-signed certificate: make them trust it, or give --tls a certificate from a known CA"
@@ -83,7 +86,7 @@ pub fn edge_config(
 }
 
 /// Returns the names and addresses under which clients may reach this machine.
-fn own_names(hostname: &ProcessName) -> Vec<String> {
+fn own_names(hostname: &ProcessHostnames) -> Vec<String> {
     let names = hostname.given.iter().chain(&hostname.machine);
     let mut names: Vec<String> = names.map(ToString::to_string).collect();
     names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
@@ -94,9 +97,9 @@ fn own_names(hostname: &ProcessName) -> Vec<String> {
 /// Applies the command line's settings for the source of client addresses.
 pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut edge::Config) {
     config.client_address = clients.client_address.map(|source| match source {
-        Source::Connection => AddressSource::Stated(ClientAddress::Connection),
-        Source::ProxyProtocol => AddressSource::Stated(ClientAddress::ProxyProtocol),
-        Source::Unknown => AddressSource::Stated(ClientAddress::Unknown),
+        Source::Connection => AddressSource::Configured(ClientAddress::Connection),
+        Source::ProxyProtocol => AddressSource::Configured(ClientAddress::ProxyProtocol),
+        Source::Unknown => AddressSource::Configured(ClientAddress::Unknown),
         Source::Missing => AddressSource::Missing,
         Source::MissingDefer => AddressSource::MissingDefer,
     });
@@ -110,14 +113,14 @@ pub fn edge(
     declared: CatalogReceiver,
 ) -> Result<(Role, Vec<SocketAddr>), Failure> {
     let stop = CancellationToken::new();
-    let follows = declared.clone();
+    let catalog = declared.clone();
     let node = edge::start(config, queue, declared, stop.clone()).map_err(Failure::failed)?;
     let (addresses, readiness) = (node.addresses().to_vec(), node.readiness());
     let probe = Probe::new("edge", move || match &*readiness.borrow() {
         edge::Readiness::Ready => Ok(()),
         edge::Readiness::NotReady(reason) => Err(reason.clone()),
     });
-    let probe = probe.with_catalog(follows);
+    let probe = probe.with_catalog(catalog);
     let task = Box::pin(async move {
         node.drained().await;
         Ok(())

@@ -7,41 +7,47 @@ use rpc::client::ClientConfig;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{Probe, Role, bounces, certificate, process_name, serve_alone};
-use crate::declared;
+use super::{Probe, Role, bounces, load_certificate, process_name, run_single_role};
+use crate::config_watch;
 use crate::failure::Failure;
 use crate::private;
-use crate::retry::{ProcessSettings, QueueConfigSource};
+use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::settings::{self, Disk};
 use crate::telemetry;
 
 /// Runs `postroad queue`.
 pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[queue_node::COUNTERS])?;
-    let times = match &settings.files {
+    let config_source = match &settings.files {
         Some(dir) => {
-            let files = declared::watch_files(dir, &CancellationToken::new()).await?;
+            let files = config_watch::watch_files(dir, &CancellationToken::new()).await?;
             QueueConfigSource::OwnFiles(files)
         }
         None => QueueConfigSource::Queue,
     };
     let config = queue_config(&settings)?;
-    private::directory(&config.dir, &private::QUEUE)?;
+    private::prepare_data_dir(&config.dir, &private::QUEUE)?;
     let process = ProcessSettings {
         name: process_name(settings.mail.hostname.as_deref())?,
         log_addresses: settings.logs.log_addresses,
     };
-    serve_alone(queue(config, process, times), settings.admin, metrics).await
+    run_single_role(
+        queue(config, process, config_source),
+        settings.admin,
+        metrics,
+    )
+    .await
 }
 
-/// Builds the queue role and starts the node immediately. `times` is the source of its config.
+/// Builds the queue role and starts the node immediately. `config_source` is the source of its
+/// config.
 pub fn queue(
     mut config: queue_node::Config,
     process: ProcessSettings,
-    times: QueueConfigSource,
+    config_source: QueueConfigSource,
 ) -> Role {
     let (ready_tx, ready) = watch::channel(false);
-    let config_senders = times.begin(process, &mut config);
+    let config_senders = config_source.initialize(process, &mut config);
     let client = ClientConfig {
         endpoints: vec![config.advertise_client.clone()],
         tls: config.tls.clone(),
@@ -53,11 +59,12 @@ pub fn queue(
         "some shard has no leader that this node knows",
     );
     let stop = CancellationToken::new();
-    let (sender, bounced) = mpsc::channel(bounces::WAITING_MAX);
+    let (sender, bounced) = mpsc::channel(bounces::PENDING_BOUNCES_MAX);
     config.history.bounces = Some(sender);
-    let suppressing = bounces::suppress(client.clone(), bounced, config_senders.suppression());
+    let suppressing =
+        bounces::record_bounces(client.clone(), bounced, config_senders.suppression());
     tokio::spawn(stop.clone().run_until_cancelled_owned(suppressing));
-    let following = times.follow(client, ready, config_senders, stop.clone());
+    let following = config_source.forward_updates(client, ready, config_senders, stop.clone());
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let running = tokio::spawn(queue_node::run(config, stop.clone(), ready_tx));
     let task = Box::pin(async move {
@@ -73,16 +80,16 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
     // Clap has already checked that these flags are present.
     let absent = || Failure::usage("--cluster-id, --node-id, --pki and --data are needed");
     let node = settings.node_id.ok_or_else(absent)?;
-    let initial = settings.initial();
-    let tls = certificate(
+    let initial = settings.initial_addresses();
+    let tls = load_certificate(
         settings.pki.as_deref().ok_or_else(absent)?,
         rpc::Role::Queue,
     )?;
-    let proved: Identity = tls.identity();
-    if proved.name != node.to_string() {
+    let identity: Identity = tls.identity();
+    if identity.name != node.to_string() {
         return Err(Failure::usage(format!(
             "the certificate in --pki is that of node {}, but --node-id is {node}",
-            proved.name
+            identity.name
         )));
     }
     let advertise_peer = settings
@@ -123,7 +130,7 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
         segment_bytes: segment_bytes(&settings.disk, wal::LogConfig::SEGMENT_BYTES),
         history: queue_node::HistoryConfig::default(),
         retention: retention(&settings.disk),
-        retry: watch::channel(queue::retry::Policy::default()).1,
+        retry: watch::channel(queue::retry::RetryPolicy::default()).1,
         report_settings: watch::channel(None).1,
         zone: settings.zone.clone(),
         machine: settings.machine.as_deref().unwrap_or("").trim().to_owned(),
@@ -150,11 +157,11 @@ pub fn segment_bytes(disk: &Disk, default: u64) -> u64 {
 
 /// Returns the log retention settings from the flags.
 pub fn retention(disk: &Disk) -> queue_node::Retention {
-    let usual = queue_node::Retention::default();
+    let defaults = queue_node::Retention::default();
     queue_node::Retention {
         log_bytes: disk.retain_log_bytes.map(|bytes| bytes.0),
         silence: disk
             .retain_log_seconds
-            .map_or(usual.silence, std::time::Duration::from_secs),
+            .map_or(defaults.silence, std::time::Duration::from_secs),
     }
 }

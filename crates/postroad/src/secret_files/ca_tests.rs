@@ -23,7 +23,7 @@ fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secrets/ca");
     fs::create_dir_all(&secret).unwrap();
-    let mut secrets = Secrets::new(dir.path(), b"");
+    let mut secrets = SecretReader::new(dir.path(), b"");
     let mut load = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), DOMAIN.into())]).unwrap();
         let faults = secrets.read(&mut compiled).faults.concat();
@@ -42,7 +42,7 @@ fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
         fs::write(secret.join(CA_FILE), file).unwrap();
         assert_eq!(load(), (expected.clone(), String::new()));
     }
-    assert_eq!(stamps(dir.path()).len(), 1);
+    assert_eq!(file_stamps(dir.path()).len(), 1);
 
     for (file, error) in [
         (pair.key.clone(), "holds a private key and no certificate"),

@@ -7,7 +7,7 @@ use resource::document::AccountBody;
 
 use super::*;
 
-const SHOP: &str = "\
+const SHOP_RESOURCES: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -81,9 +81,10 @@ fn password_files_become_verifiers_and_last_good_are_kept() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     };
-    let mut secrets = Secrets::new(dir.path(), b"cluster");
+    let mut secrets = SecretReader::new(dir.path(), b"cluster");
     let mut load = || {
-        let mut compiled = resource::compile_dir(vec![("a.yaml".into(), SHOP.into())]).unwrap();
+        let mut compiled =
+            resource::compile_dir(vec![("a.yaml".into(), SHOP_RESOURCES.into())]).unwrap();
         let found = secrets.read(&mut compiled);
         let documents = compiled.documents.iter();
         let mut bodies = documents.filter(|one| &*one.key.name == "web");
@@ -127,10 +128,14 @@ fn duplicate_user_name_is_reported() {
         fs::write(secret.join(USERNAME), "Printer").unwrap();
         fs::write(secret.join(PASSWORD), name).unwrap();
     }
-    let blog = SHOP.split("---").nth(1).unwrap().replace("web", "blog");
-    let files = vec![("a.yaml".into(), format!("{SHOP}---{blog}"))];
+    let blog = SHOP_RESOURCES
+        .split("---")
+        .nth(1)
+        .unwrap()
+        .replace("web", "blog");
+    let files = vec![("a.yaml".into(), format!("{SHOP_RESOURCES}---{blog}"))];
     let found =
-        Secrets::new(dir.path(), b"cluster").read(&mut resource::compile_dir(files).unwrap());
+        SecretReader::new(dir.path(), b"cluster").read(&mut resource::compile_dir(files).unwrap());
     assert_eq!(found.faults.len(), 1, "{:?}", found.faults);
     assert!(found.faults[0].contains("has the user name Printer too"));
 }
@@ -141,7 +146,7 @@ fn a_sink_keeps_its_last_good_secret_until_the_secret_is_removed() {
     let secret = dir.path().join("secrets/hook");
     fs::create_dir_all(&secret).unwrap();
     let text = "apiVersion: postroad.dev/v1alpha1\nkind: EventSink\nmetadata: {name: a}\nspec: {url: 'https://a.example', secretName: hook}\n";
-    let mut secrets = Secrets::new(dir.path(), b"");
+    let mut secrets = SecretReader::new(dir.path(), b"");
     let mut keys_and_faults = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), text.into())]).unwrap();
         let faults = secrets.read(&mut compiled).faults.len();
@@ -151,7 +156,7 @@ fn a_sink_keeps_its_last_good_secret_until_the_secret_is_removed() {
     assert_eq!(keys_and_faults(), (0, 1));
     fs::write(secret.join("current"), [b'a'; 32]).unwrap();
     fs::write(secret.join("next"), [b'b'; 32]).unwrap();
-    assert_eq!(stamps(dir.path()).len(), 2);
+    assert_eq!(file_stamps(dir.path()).len(), 2);
     assert_eq!(keys_and_faults(), (2, 0));
     fs::write(secret.join("current"), "").unwrap();
     assert_eq!(keys_and_faults(), (2, 1));
@@ -165,7 +170,7 @@ fn a_refresh_token_needs_no_client_secret_and_is_watched() {
     let secret = dir.path().join("secrets/gmail");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("refresh-token"), "1//token\r\n").unwrap();
-    assert_eq!(stamps(dir.path()).len(), 1);
+    assert_eq!(file_stamps(dir.path()).len(), 1);
     let login = read(dir.path(), "gmail").unwrap();
     assert_eq!(login.refresh_token.unwrap().expose(), "1//token");
     assert_eq!(login.password.expose(), "");

@@ -6,7 +6,8 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Connection, Output};
 
-/// The default config writer name.
+/// The default name of the config writer: the owner recorded for the documents that `postroad
+/// apply` stores.
 pub const DEFAULT_WRITER: &str = "apply";
 
 /// `postroad apply`.

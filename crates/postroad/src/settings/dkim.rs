@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// The selector of a first key. Providers already use common ones such as `s1` and `default`.
+/// The default DKIM selector. Avoids common ones such as `s1` and `default`, which providers
+/// already use.
 pub const SELECTOR_DEFAULT: &str = "postroad";
 
 /// `postroad dkim`.

@@ -30,7 +30,7 @@ pub struct Filter {
 
 impl Filter {
     /// Returns whether any condition is set.
-    pub fn narrows(&self) -> bool {
+    pub fn has_conditions(&self) -> bool {
         !self.messages.is_empty()
             || self.sender.is_some()
             || self.recipient.is_some()

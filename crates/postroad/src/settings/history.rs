@@ -10,8 +10,8 @@ use message::Mailbox;
 use super::filter::destination;
 use super::{Connection, Moment, Output};
 
-/// Maximum messages per trace. Each needs its own search.
-const TRACED_MAX: i64 = 1_000;
+/// Maximum messages that one `postroad trace` shows. Each needs its own history search.
+const TRACE_MESSAGES_MAX: i64 = 1_000;
 
 /// Which events. All conditions must hold.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub struct Trace {
     #[command(flatten)]
     pub search: Search,
     /// Show at most this many messages, those with the newest events
-    #[arg(long, default_value_t = 10, value_name = "N", value_parser = value_parser!(u32).range(1..=TRACED_MAX))]
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = value_parser!(u32).range(1..=TRACE_MESSAGES_MAX))]
     pub limit: u32,
     #[command(flatten)]
     pub connection: Connection,

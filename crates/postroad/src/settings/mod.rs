@@ -223,10 +223,11 @@ mod tests {
         let Command::Queue(queue) = cli.command else {
             panic!("not a queue")
         };
-        assert_eq!(queue.node.initial()[&3], "c:7101");
+        assert_eq!(queue.node.initial_addresses()[&3], "c:7101");
 
-        let question = Cli::try_parse_from("postroad queue list --state Held".split(' ')).unwrap();
-        assert!(!question.command.is_node());
+        let subcommand =
+            Cli::try_parse_from("postroad queue list --state Held".split(' ')).unwrap();
+        assert!(!subcommand.command.is_node());
 
         let error = Cli::try_parse_from(["postroad", "queue"]).unwrap_err();
         assert!(error.to_string().contains("--cluster-id"), "{error}");

@@ -1,4 +1,4 @@
-//! A point in time on the command line.
+//! Parses a point in time given on the command line, such as the value of `--since`.
 
 use std::str::FromStr;
 
@@ -6,7 +6,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
-/// An age such as `2d` or `1h30m`, a date, or a time. Without an offset it is in UTC.
+/// A point in time on the command line: an age such as `2d` or `1h30m`, a date, or a time. A date
+/// or time without an offset is in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// Milliseconds before now.
@@ -16,7 +17,7 @@ pub enum Moment {
 }
 
 impl Moment {
-    /// Milliseconds since the Unix epoch.
+    /// Resolves this point in time to milliseconds since the Unix epoch, given the current time.
     pub fn at_ms(self, now_ms: u64) -> u64 {
         match self {
             Moment::Ago(ms) => now_ms.saturating_sub(ms),
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_dates_and_times_are_read() {
+    fn parses_ages_dates_and_times() {
         const MINUTE: u64 = 60_000;
         for (text, expected) in [
             ("1h30m", Moment::Ago(90 * MINUTE)),

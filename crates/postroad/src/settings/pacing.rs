@@ -72,17 +72,17 @@ pub struct Why {
     pub output: Output,
 }
 
-/// The subject of `postroad why`.
+/// The argument of `postroad why`: the domain, address or message whose delay is to be explained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// A domain in A-labels, or an address literal.
+    /// A recipient domain in ASCII (punycode) form, or an address literal.
     Destination(String),
     /// A recipient's address, with its domain in the form of `destination`.
     Address {
         address: String,
         destination: String,
     },
-    /// A message, or one item of it.
+    /// A message, or one of its queue items (the message to one destination).
     Message(MessageSelector),
 }
 

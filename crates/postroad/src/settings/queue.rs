@@ -143,7 +143,7 @@ pub enum InitialClusterState {
 
 impl QueueNode {
     /// Returns the addresses of the initial cluster's nodes, keyed by node id.
-    pub fn initial(&self) -> BTreeMap<u64, String> {
+    pub fn initial_addresses(&self) -> BTreeMap<u64, String> {
         self.initial_cluster
             .iter()
             .map(|node| (node.id, node.address.clone()))

@@ -108,15 +108,15 @@ impl FromStr for InitialNode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<InitialNode, String> {
-        let wrong = || format!("`{text}`: write ID=HOST:PORT, as 1=mail-1.example:7101");
-        let (id, address) = text.split_once('=').ok_or_else(wrong)?;
-        let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
+        let invalid = || format!("`{text}`: write ID=HOST:PORT, as 1=mail-1.example:7101");
+        let (id, address) = text.split_once('=').ok_or_else(invalid)?;
+        let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
         match (id.parse::<u32>(), port.parse::<u16>()) {
             (Ok(id @ 1..), Ok(1..)) if !host.is_empty() => Ok(InitialNode {
                 id: id.into(),
                 address: remote_address(address)?,
             }),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -130,8 +130,8 @@ mod tests {
         assert_eq!("64MiB".parse(), Ok(ByteSize(64 << 20)));
         assert_eq!("20G".parse(), Ok(ByteSize(20 << 30)));
         assert_eq!("7".parse(), Ok(ByteSize(7)));
-        for wrong in ["", "MiB", "1.5G", "12x", "99999999999T"] {
-            assert!(wrong.parse::<ByteSize>().is_err(), "{wrong}");
+        for invalid in ["", "MiB", "1.5G", "12x", "99999999999T"] {
+            assert!(invalid.parse::<ByteSize>().is_err(), "{invalid}");
         }
     }
 
@@ -139,7 +139,7 @@ mod tests {
     fn an_initial_node_is_id_and_address() {
         let node: InitialNode = "2=[::1]:7101".parse().unwrap();
         assert_eq!((node.id, node.address.as_str()), (2, "[::1]:7101"));
-        for wrong in [
+        for invalid in [
             "",
             "1",
             "0=a:1",
@@ -150,7 +150,7 @@ mod tests {
             "1=a:99999",
             "1=2001:db8::1:7101",
         ] {
-            assert!(wrong.parse::<InitialNode>().is_err(), "{wrong}");
+            assert!(invalid.parse::<InitialNode>().is_err(), "{invalid}");
         }
     }
 
@@ -166,7 +166,7 @@ mod tests {
         ] {
             assert_eq!(listen_address(text), Ok(address.parse().unwrap()), "{text}");
         }
-        for wrong in [
+        for invalid in [
             "2525",
             "127.0.0.1",
             ":99999",
@@ -174,7 +174,7 @@ mod tests {
             "::1:25:",
             "",
         ] {
-            assert!(listen_address(wrong).is_err(), "{wrong}");
+            assert!(listen_address(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -183,10 +183,10 @@ mod tests {
         for right in ["[2001:db8::1]:7100", "192.0.2.1:7100", "queue.example:7100"] {
             assert_eq!(remote_address(right).unwrap(), right);
         }
-        for wrong in ["::1", "2001:db8::1:7100", "2001:db8:0:0:0:0:0:1:17100"] {
+        for invalid in ["::1", "2001:db8::1:7100", "2001:db8:0:0:0:0:0:1:17100"] {
             assert!(
-                remote_address(wrong).unwrap_err().contains("brackets"),
-                "{wrong}"
+                remote_address(invalid).unwrap_err().contains("brackets"),
+                "{invalid}"
             );
         }
     }

@@ -3,19 +3,19 @@
 use std::fs;
 use std::process::Output;
 
-use super::{DOMAIN, Files, combined_output, setting};
+use super::{DOMAIN, ResourceDir, combined_output, printed_setting};
 use crate::world::TestEnv;
 
-fn files_of(place: &TestEnv) -> Files<'_> {
-    place.declare("shop", DOMAIN);
-    let dir = place.resources();
-    Files { place, dir }
+fn resource_dir_with_domain(env: &TestEnv) -> ResourceDir<'_> {
+    env.write_resource_file("shop", DOMAIN);
+    let dir = env.resources();
+    ResourceDir { env, dir }
 }
 
 /// Logs in, sends a message and returns the command's output.
-fn send(place: &TestEnv, password: &str) -> String {
-    let server = place.server().to_string();
-    let mut command = place.command(&["send", "--server", &server, "--user", "web@default"]);
+fn send(env: &TestEnv, password: &str) -> String {
+    let server = env.smtp_address().to_string();
+    let mut command = env.command(&["send", "--server", &server, "--user", "web@default"]);
     command.args(["--from", "ann@shop.example", "--to", "b@example.com"]);
     combined_output(&command.env("POSTROAD_PASSWORD", password).output().unwrap())
 }
@@ -27,35 +27,35 @@ fn assert_contains(text: &str, expected: &str) {
 
 #[test]
 fn each_change_is_in_effect_when_the_command_ends() {
-    let place = TestEnv::new(9);
-    let files = files_of(&place);
-    let _up = place.up(&[]);
+    let env = TestEnv::new(9);
+    let files = resource_dir_with_domain(&env);
+    let _up = env.up(&[]);
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     assert_contains(&stdout, "account web is in effect");
-    let old = setting(&stdout, "password");
-    assert_contains(&send(&place, old), "queued as");
+    let old = printed_setting(&stdout, "password");
+    assert_contains(&send(&env, old), "queued as");
     files.run_ok(&["account", "suspend", "web"]);
-    assert_contains(&send(&place, old), "535");
+    assert_contains(&send(&env, old), "535");
     files.run_ok(&["account", "resume", "web"]);
-    assert_contains(&send(&place, old), "queued as");
+    assert_contains(&send(&env, old), "queued as");
     let stdout = files.run_ok(&["account", "password", "web"]);
-    let new = setting(&stdout, "password");
-    assert_contains(&send(&place, new), "queued as");
+    let new = printed_setting(&stdout, "password");
+    assert_contains(&send(&env, new), "queued as");
     files.run_ok(&["account", "password", "web", "--drop-previous"]);
-    assert_contains(&send(&place, old), "535");
+    assert_contains(&send(&env, old), "535");
     files.run_ok(&["account", "remove", "web"]);
-    assert!(!send(&place, new).contains("queued as"));
+    assert!(!send(&env, new).contains("queued as"));
 }
 
 #[test]
 fn a_change_that_the_node_rejects_fails_with_the_cause() {
-    let place = TestEnv::new(9);
-    let files = files_of(&place);
-    place.declare("old", &DOMAIN.replace("shop", "old"));
+    let env = TestEnv::new(9);
+    let files = resource_dir_with_domain(&env);
+    env.write_resource_file("old", &DOMAIN.replace("shop", "old"));
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
-    let password = setting(&stdout, "password");
-    let _up = place.up(&[]);
-    place.declare("old", "# commented out\n");
+    let password = printed_setting(&stdout, "password");
+    let _up = env.up(&[]);
+    env.write_resource_file("old", "# commented out\n");
     let rejected = |arguments: &[&str]| -> Output {
         let output = files.run(arguments);
         assert_eq!(
@@ -71,12 +71,13 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
         );
         output
     };
-    // The second time the file needs no change.
+    // Run the command twice: it must also fail the second time, when the account file needs no
+    // change.
     for _ in 0..2 {
         let output = rejected(&["account", "suspend", "web"]);
         assert!(!combined_output(&output).contains("logins are refused"));
     }
-    assert_contains(&send(&place, password), "queued as");
+    assert_contains(&send(&env, password), "queued as");
     let added = rejected(&[
         "account",
         "add",
@@ -94,5 +95,5 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
         &files.run_ok(&["account", "suspend", "web"]),
         "logins are refused",
     );
-    assert_contains(&send(&place, password), "535");
+    assert_contains(&send(&env, password), "535");
 }

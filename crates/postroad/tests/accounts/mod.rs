@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// A domain whose senders must log in with an account.
 const DOMAIN: &str = "\
@@ -22,23 +22,23 @@ fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// A resource directory that no running process reads.
-struct Files<'a> {
-    place: &'a TestEnv,
+/// A directory of resource files that test commands are pointed at with `-f`.
+struct ResourceDir<'a> {
+    env: &'a TestEnv,
     dir: PathBuf,
 }
 
-impl Files<'_> {
-    fn new(place: &TestEnv) -> Files<'_> {
-        let dir = place.dir.path().join("relay");
+impl ResourceDir<'_> {
+    fn new(env: &TestEnv) -> ResourceDir<'_> {
+        let dir = env.dir.path().join("relay");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("shop.yaml"), DOMAIN).unwrap();
-        Files { place, dir }
+        ResourceDir { env, dir }
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
         let files = ["-f", self.dir.to_str().unwrap()];
-        self.place.run(&[arguments, &files].concat())
+        self.env.run(&[arguments, &files].concat())
     }
 
     /// Runs a command, asserts that it succeeds and returns its standard output.
@@ -58,7 +58,7 @@ impl Files<'_> {
 }
 
 /// Returns the value printed for the setting `name`.
-fn setting<'a>(settings: &'a str, name: &str) -> &'a str {
+fn printed_setting<'a>(settings: &'a str, name: &str) -> &'a str {
     let mut lines = settings.lines().filter_map(|line| line.strip_prefix(name));
     lines
         .next()
@@ -68,13 +68,13 @@ fn setting<'a>(settings: &'a str, name: &str) -> &'a str {
 
 #[test]
 fn an_account_is_made_changed_and_removed_in_its_file() {
-    let place = TestEnv::new(9);
-    let files = Files::new(&place);
+    let env = TestEnv::new(9);
+    let files = ResourceDir::new(&env);
     let add = ["account", "add", "web", "--sender", "shop.example"];
     let stdout = files.run_ok(&add);
-    assert_eq!(setting(&stdout, "user name"), "web@default");
-    assert_eq!(setting(&stdout, "port"), "2525");
-    let password = setting(&stdout, "password").to_owned();
+    assert_eq!(printed_setting(&stdout, "user name"), "web@default");
+    assert_eq!(printed_setting(&stdout, "port"), "2525");
+    let password = printed_setting(&stdout, "password").to_owned();
     let file = files.read("account-web.yaml");
     assert!(password.len() >= 22 && !file.contains(&password), "{file}");
 
@@ -108,7 +108,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     files.run_ok(&["account", "resume", "web"]);
     assert_eq!(files.read("account-web.yaml"), own);
     let stdout = files.run_ok(&["account", "password", "web"]);
-    assert_ne!(setting(&stdout, "password"), password);
+    assert_ne!(printed_setting(&stdout, "password"), password);
     assert!(files.run_ok(&["account", "list"]).contains("two passwords"));
     let third = files.run(&["account", "password", "web"]);
     assert!(!third.status.success() && combined_output(&third).contains("--drop-previous"));
@@ -128,7 +128,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
 
 #[test]
 fn add_without_directory_prints_resource_and_settings() {
-    let place = TestEnv::new(9);
+    let env = TestEnv::new(9);
     let add = [
         "account",
         "add",
@@ -138,33 +138,33 @@ fn add_without_directory_prints_resource_and_settings() {
         "-n",
         "shop",
     ];
-    let output = place.run(&add);
+    let output = env.run(&add);
     assert!(output.status.success(), "{}", combined_output(&output));
     let resource = String::from_utf8(output.stdout).unwrap();
     let resource: serde_json::Value = serde_saphyr::from_str(&resource).unwrap();
     assert_eq!(resource["kind"], "SubmissionAccount");
     assert_eq!(resource["metadata"]["namespace"], "shop");
     let settings = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(setting(&settings, "user name"), "web@shop");
-    let json = place.run(&[&add[..], &["-o", "json"]].concat());
+    assert_eq!(printed_setting(&settings, "user name"), "web@shop");
+    let json = env.run(&[&add[..], &["-o", "json"]].concat());
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(
         json["resource"]["spec"]["senders"],
         resource["spec"]["senders"]
     );
-    let wrong = place.run(&["account", "add", "web", "--sender", "a b"]);
+    let wrong = env.run(&["account", "add", "web", "--sender", "a b"]);
     assert!(!wrong.status.success() && wrong.stdout.is_empty());
 }
 
 #[test]
 fn account_with_secret_works_without_leaking_password() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    let files = Files::new(&place);
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    let files = ResourceDir::new(&env);
     let account = "apiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {name: web}\n\
                    spec: {senders: [shop.example], secretName: web}\n";
     fs::write(files.dir.join("web.yaml"), account).unwrap();
-    let inbound = fs::read(place.resources().join("domain.yaml")).unwrap();
+    let inbound = fs::read(env.resources().join("domain.yaml")).unwrap();
     fs::write(files.dir.join("inbound.yaml"), inbound).unwrap();
     fs::create_dir_all(files.dir.join("secrets/web")).unwrap();
     fs::write(
@@ -172,17 +172,17 @@ fn account_with_secret_works_without_leaking_password() {
         "cORRECT-horse-7\r\n",
     )
     .unwrap();
-    let up = place.up_without_files();
+    let up = env.up_without_files();
     let applied = files.run_ok(&["apply"]);
-    let got = combined_output(&place.run(&["get"]));
+    let got = combined_output(&env.run(&["get"]));
     assert!(
         got.contains("web@default sends as shop.example"),
         "{applied}{got}"
     );
 
-    let server = place.server().to_string();
+    let server = env.smtp_address().to_string();
     let send = |password: &str| {
-        let mut command = place.command(&["send", "--server", &server, "--user", "WEB@default"]);
+        let mut command = env.command(&["send", "--server", &server, "--user", "WEB@default"]);
         command
             .args(["--from", "ann@shop.example", "--to", "b@example.com"])
             .env("POSTROAD_PASSWORD", password);
@@ -193,7 +193,7 @@ fn account_with_secret_works_without_leaking_password() {
         sent.status.success(),
         "{}\n{}",
         combined_output(&sent),
-        place.log()
+        env.log()
     );
     assert!(String::from_utf8_lossy(&sink.next()).contains("with ESMTPSA"));
     let refused = send("wrong");
@@ -208,15 +208,15 @@ fn account_with_secret_works_without_leaking_password() {
         "{}",
         combined_output(&refused)
     );
-    assert!(!place.log().contains("horse") && !got.contains("horse"));
+    assert!(!env.log().contains("horse") && !got.contains("horse"));
     assert!(up.stop().success());
 }
 
 #[test]
 fn applied_pools_configure_listener_and_smart_host() {
-    let provider = Sink::start();
-    let place = TestEnv::new(9);
-    let files = Files::new(&place);
+    let provider = MockSmtpServer::start();
+    let env = TestEnv::new(9);
+    let files = ResourceDir::new(&env);
     let port = free_port::free_port().unwrap();
     let pools = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: in}}\n\
@@ -227,10 +227,10 @@ fn applied_pools_configure_listener_and_smart_host() {
     );
     fs::write(files.dir.join("pools.yaml"), pools).unwrap();
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
-    let up = place.up_without_files();
+    let up = env.up_without_files();
     files.run_ok(&["apply"]);
     assert!(
-        combined_output(&place.run(&["get", "edgepools"])).contains("without a pool of their own")
+        combined_output(&env.run(&["get", "edgepools"])).contains("without a pool of their own")
     );
 
     let server = format!("127.0.0.1:{port}");
@@ -243,12 +243,12 @@ fn applied_pools_configure_listener_and_smart_host() {
         "--to",
         "b@else.test",
     ];
-    let refused = combined_output(&place.run(&send));
+    let refused = combined_output(&env.run(&send));
     assert!(refused.contains("530"), "{refused}");
-    let mut command = place.command(&send);
+    let mut command = env.command(&send);
     command
         .args(["--user", "web@default"])
-        .env("POSTROAD_PASSWORD", setting(&stdout, "password"));
+        .env("POSTROAD_PASSWORD", printed_setting(&stdout, "password"));
     let sent = command.output().unwrap();
     assert!(sent.status.success(), "{}", combined_output(&sent));
     assert!(String::from_utf8_lossy(&provider.next()).contains("with ESMTPSA"));
@@ -257,8 +257,8 @@ fn applied_pools_configure_listener_and_smart_host() {
 
 #[test]
 fn simultaneous_changes_of_one_file_are_all_kept() {
-    let place = TestEnv::new(9);
-    let files = Files::new(&place);
+    let env = TestEnv::new(9);
+    let files = ResourceDir::new(&env);
     files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     let names: Vec<String> = (0..8).map(|n| format!("app{n}")).collect();
     let one = files.read("account-web.yaml");

@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port;
 
-use crate::list;
-use crate::world::{Sink, TestEnv};
+use crate::queue_list_json;
+use crate::world::{MockSmtpServer, TestEnv};
 
 mod waiting;
 
 const MESSAGE: &[u8] = b"Subject: waits\n\nx\n";
 
-/// Enough consecutive connection failures to make the delivery node back off from a host.
-pub const MESSAGES: usize = 6;
+/// Number of messages whose consecutive connection failures make the delivery node back off from a
+/// host.
+pub const MESSAGES_TO_TRIGGER_BACKOFF: usize = 6;
 
 fn combined_output(out: &Output) -> String {
     let (out, err) = (&out.stdout, &out.stderr);
@@ -25,11 +26,11 @@ fn combined_output(out: &Output) -> String {
 }
 
 /// Waits until the delivery node backs off from the host.
-pub fn wait_for_backoff(place: &TestEnv) {
+pub fn wait_for_backoff(env: &TestEnv) {
     let is_dead =
         |line: &str| line.starts_with("postroad_dead_sites_total") && !line.ends_with(" 0");
     let until = Instant::now() + Duration::from_secs(60);
-    while !place.get("/metrics").lines().any(is_dead) {
+    while !env.http_get("/metrics").lines().any(is_dead) {
         assert!(
             Instant::now() < until,
             "connections fail, and there is no pause"
@@ -43,13 +44,13 @@ pub fn wait_for_backoff(place: &TestEnv) {
 #[test]
 fn manual_retry_skips_connection_backoff() {
     let port = free_port().unwrap();
-    let place = TestEnv::new(port);
-    let up = place.up(&[]);
-    for _ in 0..MESSAGES {
-        place.send(MESSAGE);
+    let env = TestEnv::new(port);
+    let up = env.up(&[]);
+    for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
+        env.send(MESSAGE);
     }
-    wait_for_backoff(&place);
-    let waiting = list(&place, &["--state", "waiting"]);
+    wait_for_backoff(&env);
+    let waiting = queue_list_json(&env, &["--state", "waiting"]);
     for item in waiting["items"].as_array().unwrap() {
         assert_ne!(item["reason"], "", "{item}");
     }
@@ -60,14 +61,15 @@ fn manual_retry_skips_connection_backoff() {
         "{waiting}"
     );
 
-    let sink = Sink::on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
+    let sink =
+        MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let started = Instant::now();
-    let out = place.run(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
+    let out = env.run(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
     assert!(out.status.success(), "{}", combined_output(&out));
-    for _ in 0..MESSAGES {
+    for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
         sink.next();
     }
-    // The shortest backoff is longer than this.
+    // The shortest backoff is longer than 10 s, so faster delivery proves that it was skipped.
     assert!(
         started.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -78,14 +80,19 @@ fn manual_retry_skips_connection_backoff() {
 
 #[test]
 fn queue_commands_normalize_addresses_and_respond_consistently() {
-    let place = TestEnv::new(free_port().unwrap());
-    let up = place.up(&[]);
-    place.send(MESSAGE);
-    let found = |selection: &[&str]| list(&place, selection)["items"].as_array().unwrap().len();
+    let env = TestEnv::new(free_port().unwrap());
+    let up = env.up(&[]);
+    env.send(MESSAGE);
+    let found = |selection: &[&str]| {
+        queue_list_json(&env, selection)["items"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     assert_eq!(found(&["--recipient", "<B@Example.COM>"]), 1);
     assert_eq!(found(&["--sender", "A@ELSEWHERE.example"]), 1);
     assert_eq!(found(&["--sender", "<>"]), 0);
-    let half = place.run(&["queue", "list", "--recipient", "bob"]);
+    let half = env.run(&["queue", "list", "--recipient", "bob"]);
     assert_eq!(half.status.code(), Some(2));
     assert!(
         combined_output(&half).contains("as bob@example.com"),
@@ -93,17 +100,17 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         combined_output(&half)
     );
 
-    let hold = place.run(&["queue", "hold", "--all", "--reason", "to look at"]);
+    let hold = env.run(&["queue", "hold", "--all", "--reason", "to look at"]);
     assert!(
         combined_output(&hold).starts_with("hold: "),
         "{}",
         combined_output(&hold)
     );
-    let held = |place: &TestEnv| list(place, &["--state", "held"]);
-    while held(&place)["items"].as_array().unwrap().is_empty() {
+    let held = |env: &TestEnv| queue_list_json(env, &["--state", "held"]);
+    while held(&env)["items"].as_array().unwrap().is_empty() {
         std::thread::sleep(Duration::from_millis(50));
     }
-    let held = held(&place);
+    let held = held(&env);
     let reason = held["items"][0]["reason"].as_str().unwrap();
     assert_eq!(reason, "to look at");
     assert_eq!(held["items"][0]["recipients_total"], 1);
@@ -111,7 +118,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         ("retry", "1 item(s) were held"),
         ("release", "release: 1 item(s)"),
     ] {
-        let out = place.run(&["queue", action, "--all"]);
+        let out = env.run(&["queue", action, "--all"]);
         assert!(
             combined_output(&out).contains(words),
             "{}",
@@ -119,10 +126,10 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         );
     }
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
-    let shown = place.run(&["queue", "show", unknown]);
+    let shown = env.run(&["queue", "show", unknown]);
     assert_eq!(shown.status.code(), Some(1));
     assert!(combined_output(&shown).contains(&format!("does not know {unknown}")));
-    let dropped = place.run(&["queue", "drop", unknown, "--yes"]);
+    let dropped = env.run(&["queue", "drop", unknown, "--yes"]);
     assert!(
         combined_output(&dropped).starts_with("drop: 0 item(s), as none matches"),
         "{}",
@@ -138,10 +145,10 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         &["get"],
     ];
     for arguments in all {
-        let baseline = place.run(arguments);
+        let baseline = env.run(arguments);
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let mut command = place.command(arguments);
+        let mut command = env.command(arguments);
         command.stdout(writer).stderr(Stdio::piped());
         let out = command.spawn().unwrap().wait_with_output().unwrap();
         assert!(
@@ -161,8 +168,8 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
 
 #[test]
 fn commands_say_that_a_killed_up_is_not_running() {
-    let place = TestEnv::new(9);
-    place.up(&[]).kill();
+    let env = TestEnv::new(9);
+    env.up(&[]).kill();
     for command in [
         "status",
         "queue summary",
@@ -170,7 +177,7 @@ fn commands_say_that_a_killed_up_is_not_running() {
         "suppress list",
         "log",
     ] {
-        let out = place.run(&command.split(' ').collect::<Vec<_>>());
+        let out = env.run(&command.split(' ').collect::<Vec<_>>());
         let text = combined_output(&out);
         assert_eq!(out.status.code(), Some(3), "{command}: {text}");
         assert!(
@@ -178,28 +185,29 @@ fn commands_say_that_a_killed_up_is_not_running() {
             "{text}"
         );
     }
-    let json = place.run(&["status", "-o", "json"]).stdout;
+    let json = env.run(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(json["nodes"][0]["error"].is_string(), "{json}");
 
     // Commands still reach a running `up` whose lock file is missing.
-    let _up = place.up(&[]);
-    std::fs::remove_file(place.data().join("LOCK")).unwrap();
-    let summary = place.run(&["queue", "summary"]);
+    let _up = env.up(&[]);
+    std::fs::remove_file(env.data_dir().join("LOCK")).unwrap();
+    let summary = env.run(&["queue", "summary"]);
     assert!(summary.status.success(), "{}", combined_output(&summary));
 }
 
 #[test]
 fn queue_commands_ignore_node_environment_variables() {
-    let place = TestEnv::new(9);
+    let env = TestEnv::new(9);
     for (name, value) in [
         ("POSTROAD_LISTEN", "127.0.0.1:25,127.0.0.1:587"),
         ("POSTROAD_NODE_ID", "edge-1"),
     ] {
-        let run = |arguments| place.command(arguments).env(name, value).output().unwrap();
-        // The command gets as far as the data directory, which is also set by a variable.
+        let run = |arguments| env.command(arguments).env(name, value).output().unwrap();
+        // The command must ignore the invalid variable and fail only because the data directory
+        // holds no queue.
         let summary = combined_output(&run(&["queue", "summary"][..]));
-        let expected = format!("{} holds none", place.data().display());
+        let expected = format!("{} holds none", env.data_dir().display());
         assert!(summary.contains(&expected), "{summary}");
         let node = combined_output(&run(&["queue"][..]));
         assert!(node.contains(&format!("invalid value '{value}'")), "{node}");

@@ -7,12 +7,13 @@ use free_port::free_port;
 use serde_json::Value;
 
 use super::combined_output;
-use crate::list;
-use crate::world::{Sink, TestEnv};
+use crate::queue_list_json;
+use crate::world::{MockSmtpServer, TestEnv};
 
-/// Two tenants that send from a.example and b.example. Only b has smart hosts of its own.
-fn relay(pool_hosts: &str, own_hosts: &str) -> TestEnv {
-    let place = TestEnv::new(free_port().unwrap());
+/// Creates a test environment with tenants `a` and `b`, which send from a.example and b.example.
+/// The delivery pool uses the smart hosts `pool_hosts`; only tenant `b` has its own, `own_hosts`.
+fn two_tenant_env(pool_hosts: &str, own_hosts: &str) -> TestEnv {
+    let env = TestEnv::new(free_port().unwrap());
     let resource = |kind: &str, namespace: &str, spec: String| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\n\
@@ -27,36 +28,39 @@ fn relay(pool_hosts: &str, own_hosts: &str) -> TestEnv {
         resource("RelayDomain", tenant, spec)
     };
     let egress = format!("{{egress: {{smartHosts: [{pool_hosts}]}}}}");
-    place.declare("pool", &resource("DeliveryPool", "default", egress));
-    place.declare("a", &domain("a", ""));
-    place.declare("b", &domain("b", own_hosts));
-    place
+    env.write_resource_file("pool", &resource("DeliveryPool", "default", egress));
+    env.write_resource_file("a", &domain("a", ""));
+    env.write_resource_file("b", &domain("b", own_hosts));
+    env
 }
 
-fn host(port: u16, more: &str) -> String {
+fn smart_host_yaml(port: u16, more: &str) -> String {
     format!("{{host: 127.0.0.1, port: {port}, tls: Opportunistic, {more}}}")
 }
 
-fn send(place: &TestEnv, tenant: &str, to: &str, count: usize) {
-    let (from, server) = (format!("app@{tenant}.example"), place.server().to_string());
+fn send(env: &TestEnv, tenant: &str, to: &str, count: usize) {
+    let (from, server) = (
+        format!("app@{tenant}.example"),
+        env.smtp_address().to_string(),
+    );
     for _ in 0..count {
-        let out = place.run(&["send", "--from", &from, "--to", to, "--server", &server]);
+        let out = env.run(&["send", "--from", &from, "--to", to, "--server", &server]);
         assert!(out.status.success(), "{}", combined_output(&out));
     }
 }
 
-fn json(place: &TestEnv, arguments: &[&str]) -> Value {
-    let out = place.run(&[arguments, &["-o", "json"]].concat());
+fn run_json(env: &TestEnv, arguments: &[&str]) -> Value {
+    let out = env.run(&[arguments, &["-o", "json"]].concat());
     assert!(out.status.success(), "{}", combined_output(&out));
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
-/// Repeats a command until its output has all of these parts.
+/// Repeats a command until its output contains every string in `parts`, and returns that output.
 #[track_caller]
-fn wait_for(place: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
+fn wait_for_output(env: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let text = combined_output(&place.run(arguments));
+        let text = combined_output(&env.run(arguments));
         if parts.iter().all(|part| text.contains(part)) {
             return text;
         }
@@ -66,9 +70,9 @@ fn wait_for(place: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
 }
 
 #[track_caller]
-fn wait_for_summary(place: &TestEnv, field: &str, count: u64) {
+fn wait_for_summary(env: &TestEnv, field: &str, count: u64) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while json(place, &["queue", "summary"])[field] != count {
+    while run_json(env, &["queue", "summary"])[field] != count {
         assert!(Instant::now() < deadline, "{field} is never {count}");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -76,28 +80,33 @@ fn wait_for_summary(place: &TestEnv, field: &str, count: u64) {
 
 #[test]
 fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
-    let sink = Sink::start();
+    let sink = MockSmtpServer::start();
     let slow = "recipientDomains: [slow.example], limits: {messagesPerHour: 1}";
-    let hosts = format!("{}, {}", host(sink.port, slow), host(sink.port, ""));
-    let place = relay(&hosts, "");
-    let up = place.up(&[]);
-    send(&place, "a", "bob@slow.example", 9);
+    let hosts = format!(
+        "{}, {}",
+        smart_host_yaml(sink.port, slow),
+        smart_host_yaml(sink.port, "")
+    );
+    let env = two_tenant_env(&hosts, "");
+    let up = env.up(&[]);
+    send(&env, "a", "bob@slow.example", 9);
     sink.next();
-    wait_for(&place, &["queue", "summary"], &["8 waiting, 0 leased"]);
-    let waiting = list(&place, &["--state", "waiting"]);
+    wait_for_output(&env, &["queue", "summary"], &["8 waiting, 0 leased"]);
+    let waiting = queue_list_json(&env, &["--state", "waiting"]);
     let items = waiting["items"].as_array().unwrap();
     assert_eq!(items.len(), 8);
     assert!(items.iter().any(|item| item["node"] != ""), "{waiting}");
     for item in items {
-        // Mail that arrived during the first transaction waited for its connection first.
+        // Match only a prefix: mail that arrived during the first transaction may still name the
+        // connection limit instead of the rate limit.
         let limit = "waiting for a limit: smart host 127.0.0.1 is limited to 1 ";
         let reason = item["reason"].as_str().unwrap();
         assert!(reason.starts_with(limit), "{item}");
     }
     let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
-    wait_for(&place, &["why", "slow.example"], &parts);
+    wait_for_output(&env, &["why", "slow.example"], &parts);
     // The other smart host entry for the same server has no limit.
-    let other = combined_output(&place.run(&["why", "fast.example"]));
+    let other = combined_output(&env.run(&["why", "fast.example"]));
     assert!(other.contains("Held by: nothing\n"), "{other}");
     assert!(
         other.contains(" 0 message(s) for fast.example\n"),
@@ -106,19 +115,20 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
 
     let take_back = |action: &str| {
         let began = Instant::now();
-        let answer = json(&place, &["queue", action, "--all", "--yes"]);
+        let answer = run_json(&env, &["queue", action, "--all", "--yes"]);
         let [done, marked] = ["done", "marked"].map(|name| answer[name].as_u64().unwrap());
         assert_eq!(done + marked, 8, "{answer}");
-        // The command waits this long for the delivery node to release the items.
+        // Items may be left marked but unfinished only if the command's 3 s wait for the delivery
+        // node to release them timed out.
         let timed_out = began.elapsed() >= Duration::from_secs(3);
         assert!(marked == 0 || timed_out, "{answer}");
     };
     take_back("hold");
-    wait_for_summary(&place, "held", 8);
-    json(&place, &["queue", "release", "--all", "--yes"]);
-    wait_for(&place, &["queue", "summary"], &["8 waiting, 0 leased"]);
+    wait_for_summary(&env, "held", 8);
+    run_json(&env, &["queue", "release", "--all", "--yes"]);
+    wait_for_output(&env, &["queue", "summary"], &["8 waiting, 0 leased"]);
     take_back("drop");
-    wait_for_summary(&place, "messages", 0);
+    wait_for_summary(&env, "messages", 0);
     assert!(sink.is_silent_for(Duration::ZERO));
     assert!(up.stop().success());
 }
@@ -129,18 +139,18 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
     // This server accepts connections but never sends a greeting.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent_port = silent.local_addr().unwrap().port();
-    let place = relay(&host(closed, ""), &host(silent_port, ""));
-    let up = place.up(&[]);
-    assert_eq!(
-        combined_output(&place.run(&["why"])),
-        "no mail is waiting\n"
+    let env = two_tenant_env(
+        &smart_host_yaml(closed, ""),
+        &smart_host_yaml(silent_port, ""),
     );
-    send(&place, "a", "bob@else.example", 2);
-    send(&place, "a", "bob@third.example", 1);
-    send(&place, "b", "bob@else.example", 1);
+    let up = env.up(&[]);
+    assert_eq!(combined_output(&env.run(&["why"])), "no mail is waiting\n");
+    send(&env, "a", "bob@else.example", 2);
+    send(&env, "a", "bob@third.example", 1);
+    send(&env, "b", "bob@else.example", 1);
 
-    let text = wait_for(
-        &place,
+    let text = wait_for_output(
+        &env,
         &["why", "else.example"],
         &["refused", "still connecting", "Waiting: 2 ", "Waiting: 1 "],
     );
@@ -160,23 +170,23 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
         !of_a.contains("Last error: -") && of_b.contains("Last error: -"),
         "{text}"
     );
-    assert_eq!(json(&place, &["why", "else.example"])["waiting"], 3);
-    let narrowed = json(&place, &["why", "else.example", "--tenant", "b"]);
+    assert_eq!(run_json(&env, &["why", "else.example"])["waiting"], 3);
+    let narrowed = run_json(&env, &["why", "else.example", "--tenant", "b"]);
     assert_eq!(narrowed["waiting"], 1);
 
-    let overview = wait_for(&place, &["why"], &["third.example"]);
+    let overview = wait_for_output(&env, &["why"], &["third.example"]);
     let first = overview.lines().nth(1).unwrap();
     assert!(
         first.starts_with("else.example") && first.contains("refused"),
         "{overview}"
     );
 
-    let why_eve = || combined_output(&place.run(&["why", "Eve@else.example"]));
+    let why_eve = || combined_output(&env.run(&["why", "Eve@else.example"]));
     assert!(!why_eve().contains("Suppressed"));
     // A new queue accepts suppressions only after it has upgraded its storage format.
     let suppress = |address: &str, tenant: &str| {
         let add = ["suppress", "add", address, "--tenant", tenant];
-        wait_for(&place, &add, &["Suppressed:"]);
+        wait_for_output(&env, &add, &["Suppressed:"]);
     };
     suppress("eve@else.example", "b");
     let text = why_eve();
@@ -192,17 +202,13 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
 
 #[test]
 fn why_names_a_failing_dns_lookup() {
-    let place = relay("", "");
-    let up = place.up(&[]);
+    let env = two_tenant_env("", "");
+    let up = env.up(&[]);
     // The name server of these tests answers SERVFAIL.
-    send(&place, "a", "bob@else.example", 1);
-    wait_for(
-        &place,
-        &["queue", "list", "-o", "json"],
-        &["\"attempts\": 1"],
-    );
-    let reason = list(&place, &[])["items"][0]["reason"].clone();
-    let why = json(&place, &["why", "else.example"]);
+    send(&env, "a", "bob@else.example", 1);
+    wait_for_output(&env, &["queue", "list", "-o", "json"], &["\"attempts\": 1"]);
+    let reason = queue_list_json(&env, &[])["items"][0]["reason"].clone();
+    let why = run_json(&env, &["why", "else.example"]);
     assert_eq!(why["last_error"], reason, "{why}");
     assert!(why["constraint"].is_object(), "{why}");
     assert!(up.stop().success());
@@ -210,10 +216,10 @@ fn why_names_a_failing_dns_lookup() {
 
 #[test]
 fn a_selection_that_can_match_nothing_gets_a_warning() {
-    let place = relay(&host(free_port().unwrap(), ""), "");
-    let up = place.up(&[]);
-    wait_for(
-        &place,
+    let env = two_tenant_env(&smart_host_yaml(free_port().unwrap(), ""), "");
+    let up = env.up(&[]);
+    wait_for_output(
+        &env,
         &["pause", "gmail"],
         &["warning: outbound mail goes to a smart host"],
     );
@@ -221,7 +227,7 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
     for command in commands {
         for (tenant, warns) in [("defualt", true), ("default", false)] {
             let arguments: Vec<&str> = command.split(' ').chain(["--tenant", tenant]).collect();
-            let out = place.run(&arguments);
+            let out = env.run(&arguments);
             let text = combined_output(&out);
             assert!(out.status.success(), "{command}: {text}");
             assert_eq!(text.contains("warning"), warns, "{command}: {text}");
@@ -232,8 +238,9 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
             );
         }
     }
-    // An unset variable must not select all mail.
-    let empty = place.run(&["queue", "drop", "--tenant", "", "--yes"]);
+    // An empty `--tenant`, as from an unset shell variable, must be rejected rather than select all
+    // mail.
+    let empty = env.run(&["queue", "drop", "--tenant", "", "--yes"]);
     assert_eq!(empty.status.code(), Some(2));
     assert!(up.stop().success());
 }

@@ -3,7 +3,7 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// Timeout for each wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -14,10 +14,10 @@ fn combined_output(output: &Output) -> String {
 }
 
 /// Waits until the `/readyz` response contains `text`, and returns the response.
-fn wait_for_readyz(place: &TestEnv, text: &str) -> String {
+fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
     let until = Instant::now() + TIMEOUT;
     loop {
-        let ready = place.get("/readyz");
+        let ready = env.http_get("/readyz");
         if ready.contains(text) {
             return ready;
         }
@@ -28,28 +28,28 @@ fn wait_for_readyz(place: &TestEnv, text: &str) -> String {
 
 #[test]
 fn emptied_file_is_reported_and_previous_config_stays() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    let up = place.up(&[]);
-    let file = place.resources().join("domain.yaml");
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    let up = env.up(&[]);
+    let file = env.resources().join("domain.yaml");
     let declared = std::fs::read(&file).unwrap();
     std::fs::write(&file, "").unwrap();
-    let ready = wait_for_readyz(&place, "the previous configuration is in use");
+    let ready = wait_for_readyz(&env, "the previous configuration is in use");
     assert!(ready.starts_with("HTTP/1.1 200"), "{ready}");
     assert!(ready.contains("domain.yaml is empty"), "{ready}");
     let unusable = |count: u8| {
-        let metrics = place.get("/metrics");
+        let metrics = env.http_get("/metrics");
         let mut lines = metrics.lines();
         let line = lines.find(|line| line.starts_with("postroad_config_unusable_count{"));
         assert!(line.unwrap().ends_with(&format!(" {count}")), "{line:?}");
     };
     unusable(1);
-    place.send(b"Subject: still taken\n\nhello\n");
+    env.send(b"Subject: still taken\n\nhello\n");
     sink.next();
     std::fs::write(&file, declared).unwrap();
-    wait_for_readyz(&place, "ready\n");
+    wait_for_readyz(&env, "ready\n");
     let until = Instant::now() + TIMEOUT;
-    while place.get("/readyz").contains("previous") {
+    while env.http_get("/readyz").contains("previous") {
         assert!(Instant::now() < until);
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -59,12 +59,12 @@ fn emptied_file_is_reported_and_previous_config_stays() {
 
 #[test]
 fn apply_and_get_report_actual_state() {
-    let place = TestEnv::new(9);
-    let up = place.up(&[]);
-    let dir = place.resources();
+    let env = TestEnv::new(9);
+    let up = env.up(&[]);
+    let dir = env.resources();
     let dir = dir.to_str().unwrap();
     let until = Instant::now() + TIMEOUT;
-    while combined_output(&place.run(&["config", "status"]))
+    while combined_output(&env.run(&["config", "status"]))
         .matches("(-f)")
         .count()
         < 2
@@ -75,7 +75,7 @@ fn apply_and_get_report_actual_state() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    let applied = place.run(&["apply", "-f", dir]);
+    let applied = env.run(&["apply", "-f", dir]);
     assert!(applied.status.success(), "{}", combined_output(&applied));
     for node in ["edge", "delivery"] {
         let warning = format!("{node} node up reads {dir} (-f) and ignores what is applied");
@@ -85,13 +85,13 @@ fn apply_and_get_report_actual_state() {
             combined_output(&applied)
         );
     }
-    let got = place.run(&["get", "relaydomains", "D"]);
+    let got = env.run(&["get", "relaydomains", "D"]);
     assert!(
         combined_output(&got).contains("RelayDomain/default/d"),
         "{}",
         combined_output(&got)
     );
-    let got = place.run(&["get", "NOSUCHKIND"]);
+    let got = env.run(&["get", "NOSUCHKIND"]);
     assert_eq!(got.status.code(), Some(2));
     assert!(
         combined_output(&got).contains("RelayDomain, RelayCluster, SubmissionAccount"),
@@ -99,7 +99,7 @@ fn apply_and_get_report_actual_state() {
         combined_output(&got)
     );
 
-    // Pruning with an empty directory is usually a mistake.
+    // Pruning with an empty directory is usually a mistake, so it must require `--yes`.
     let empty = tempfile::tempdir().unwrap();
     let prune = [
         "apply",
@@ -108,7 +108,7 @@ fn apply_and_get_report_actual_state() {
         "-f",
         empty.path().to_str().unwrap(),
     ];
-    let refused = place.run(&prune);
+    let refused = env.run(&prune);
     assert_eq!(
         refused.status.code(),
         Some(2),
@@ -120,18 +120,19 @@ fn apply_and_get_report_actual_state() {
         "{}",
         combined_output(&refused)
     );
-    assert!(combined_output(&place.run(&["get"])).contains("RelayDomain/default/d"));
-    let pruned = place.run(&[&prune[..], &["--yes"]].concat());
+    assert!(combined_output(&env.run(&["get"])).contains("RelayDomain/default/d"));
+    let pruned = env.run(&[&prune[..], &["--yes"]].concat());
     assert!(pruned.status.success(), "{}", combined_output(&pruned));
-    assert!(!combined_output(&place.run(&["get"])).contains("RelayDomain/default/d"));
+    assert!(!combined_output(&env.run(&["get"])).contains("RelayDomain/default/d"));
     assert!(up.stop().success());
 }
 
-/// Repeats `config status` until it ends with this code and prints `text`; returns its output.
-fn wait_for_config_status(place: &TestEnv, code: i32, text: &str) -> String {
+/// Repeats `config status` until it exits with `code`, lists both nodes and prints `text`. Returns
+/// its output.
+fn wait_for_config_status(env: &TestEnv, code: i32, text: &str) -> String {
     let until = Instant::now() + TIMEOUT;
     loop {
-        let output = place.run(&["config", "status"]);
+        let output = env.run(&["config", "status"]);
         let shown = combined_output(&output);
         let lists_both_nodes = shown.matches("(-f)").count() == 2;
         if output.status.code() == Some(code) && lists_both_nodes && shown.contains(text) {
@@ -144,18 +145,18 @@ fn wait_for_config_status(place: &TestEnv, code: i32, text: &str) -> String {
 
 #[test]
 fn both_status_commands_show_a_rejected_directory() {
-    let place = TestEnv::new(9);
-    let _up = place.up(&[]);
-    wait_for_config_status(&place, 0, "");
-    place.declare("broken", "kind: [");
+    let env = TestEnv::new(9);
+    let _up = env.up(&[]);
+    wait_for_config_status(&env, 0, "");
+    env.write_resource_file("broken", "kind: [");
     let cause = "broken.yaml, line 1";
-    let shown = wait_for_config_status(&place, 1, cause);
+    let shown = wait_for_config_status(&env, 1, cause);
     assert!(shown.contains("(-f); rejected"), "{shown}");
-    let status = place.run(&["status"]);
+    let status = env.run(&["status"]);
     let shown = combined_output(&status);
     assert!(status.status.success(), "{shown}");
     assert!(shown.contains(cause) && !shown.contains(" ok\n"), "{shown}");
-    let json = place.run(&["status", "-o", "json"]).stdout;
+    let json = env.run(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(
         json["rejected"][0]["text"]
@@ -166,21 +167,21 @@ fn both_status_commands_show_a_rejected_directory() {
 
     // `apply` is unaffected by the rejected directory.
     let other = TestEnv::new(9);
-    let applied = place.run(&["apply", "-f", other.resources().to_str().unwrap()]);
+    let applied = env.run(&["apply", "-f", other.resources().to_str().unwrap()]);
     assert!(applied.status.success(), "{}", combined_output(&applied));
 
-    std::fs::remove_file(place.resources().join("broken.yaml")).unwrap();
-    wait_for_config_status(&place, 0, "");
-    assert!(combined_output(&place.run(&["status"])).ends_with(" ok\n"));
+    std::fs::remove_file(env.resources().join("broken.yaml")).unwrap();
+    wait_for_config_status(&env, 0, "");
+    assert!(combined_output(&env.run(&["status"])).ends_with(" ok\n"));
 }
 
 #[test]
 fn a_missing_secret_is_reported_by_the_role_that_needs_it() {
-    let place = TestEnv::new(9);
+    let env = TestEnv::new(9);
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                 spec: {egress: {smartHost: {host: smtp.example, auth: {secretName: provider}}}}\n";
-    place.declare("pool", pool);
-    let _up = place.up(&[]);
-    let shown = wait_for_config_status(&place, 1, "delivery node up cannot use");
+    env.write_resource_file("pool", pool);
+    let _up = env.up(&[]);
+    let shown = wait_for_config_status(&env, 1, "delivery node up cannot use");
     assert!(!shown.contains("edge node up cannot use"), "{shown}");
 }

@@ -1,4 +1,4 @@
-//! `trace`, `log`, `report` and `queue show` against a real `up`.
+//! End-to-end tests of `trace`, `log`, `report` and `queue show` against a running `postroad up`.
 
 mod accounts;
 mod relay;
@@ -11,18 +11,18 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::world::TestEnv;
-use relay::{TIMEOUT, prepare, send, until, words};
+use relay::{TIMEOUT, env_with_history, send, split_arguments, until};
 
-const PAGE: &str = include_str!("../../../../docs/did-it-arrive.md");
-const QUESTIONS: [&str; 5] = [
+const DOC_PAGE: &str = include_str!("../../../../docs/did-it-arrive.md");
+const DOC_HEADINGS: [&str; 5] = [
     "Did Bob get it?",
     "What became of this Message-ID?",
     "Why is it still waiting?",
     "What bounced?",
     "How did the last week go?",
 ];
-/// The id of the waiting message on that page.
-const WAITING: &str = "01MAP9FMHJERDD1QHNJXCXA2XB";
+/// The message id that `docs/did-it-arrive.md` uses for its example of a waiting message.
+const DOC_WAITING_MESSAGE_ID: &str = "01MAP9FMHJERDD1QHNJXCXA2XB";
 
 /// Splits each line into words and replaces values that differ between runs with placeholders.
 fn normalize_output(text: &str) -> Vec<Vec<&str>> {
@@ -40,13 +40,13 @@ fn normalize_output(text: &str) -> Vec<Vec<&str>> {
         .collect()
 }
 
-fn json(place: &TestEnv, command: &str) -> Value {
-    serde_json::from_str(&until(place, &format!("{command} -o json"), |_| true)).unwrap()
+fn run_json(env: &TestEnv, command: &str) -> Value {
+    serde_json::from_str(&until(env, &format!("{command} -o json"), |_| true)).unwrap()
 }
 
 #[track_caller]
-fn assert_fails(place: &TestEnv, command: &str, code: i32, reason: &str) {
-    let out = place.run(&words(command));
+fn assert_fails(env: &TestEnv, command: &str, code: i32, reason: &str) {
+    let out = env.run(&split_arguments(command));
     assert_eq!(out.status.code(), Some(code), "{command}: {out:?}");
     assert!(
         String::from_utf8_lossy(&out.stderr).contains(reason),
@@ -56,17 +56,21 @@ fn assert_fails(place: &TestEnv, command: &str, code: i32, reason: &str) {
 
 #[test]
 fn documented_history_queries_match_their_output() {
-    let place = prepare(7);
-    let _up = place.up(&[]);
-    let bob = send(&place, "bob@example.net", 17);
-    until(&place, "log --result deferred", |text| text.contains(&bob));
-    json(&place, &format!("queue retry {bob}"));
-    send(&place, "carol@example.org", 18);
-    let dave = send(&place, "dave@example.net", 19);
-    send(&place, "erin@example.net", 20);
-    for question in QUESTIONS {
-        let (_, section) = PAGE.split_once(&format!("\n## {question}\n")).unwrap();
-        let block = section.split("```").nth(1).unwrap().replace(WAITING, &dave);
+    let env = env_with_history(7);
+    let _up = env.up(&[]);
+    let bob = send(&env, "bob@example.net", 17);
+    until(&env, "log --result deferred", |text| text.contains(&bob));
+    run_json(&env, &format!("queue retry {bob}"));
+    send(&env, "carol@example.org", 18);
+    let dave = send(&env, "dave@example.net", 19);
+    send(&env, "erin@example.net", 20);
+    for question in DOC_HEADINGS {
+        let (_, section) = DOC_PAGE.split_once(&format!("\n## {question}\n")).unwrap();
+        let block = section
+            .split("```")
+            .nth(1)
+            .unwrap()
+            .replace(DOC_WAITING_MESSAGE_ID, &dave);
         let (command, expected) = block
             .strip_prefix("console\n$ postroad ")
             .unwrap()
@@ -74,24 +78,24 @@ fn documented_history_queries_match_their_output() {
             .unwrap();
         println!(
             "$ postroad {command}\n{}",
-            until(&place, command, |text| normalize_output(text)
+            until(&env, command, |text| normalize_output(text)
                 == normalize_output(expected))
         );
     }
 
-    let shown = json(&place, &format!("queue show {bob}"));
+    let shown = run_json(&env, &format!("queue show {bob}"));
     assert_eq!(shown["finished"], "delivered");
     assert_eq!(
         shown["timeline"],
-        json(&place, &format!("trace {bob}"))["messages"][0]
+        run_json(&env, &format!("trace {bob}"))["messages"][0]
     );
-    let newest = json(&place, "trace --to @Example.NET --limit 2");
+    let newest = run_json(&env, "trace --to @Example.NET --limit 2");
     assert_eq!(newest["messages"].as_array().unwrap().len(), 2);
     assert_eq!(newest["more"], true);
 
     // A search and a read of every shard give the same events in the same order.
-    let all = until(&place, "log -o json", |text| text.lines().count() == 11);
-    until(&place, "log -o json --since 1h", |text| text == all);
+    let all = until(&env, "log -o json", |text| text.lines().count() == 11);
+    until(&env, "log -o json --since 1h", |text| text == all);
     for (flags, count) in [
         ("--from <>", 2),
         ("--tenant other", 0),
@@ -99,26 +103,22 @@ fn documented_history_queries_match_their_output() {
         ("--until 1h", 0),
         ("--limit 3", 3),
     ] {
-        until(&place, &format!("log {flags}"), |text| {
+        until(&env, &format!("log {flags}"), |text| {
             text.lines().count() == count
         });
     }
-    let top = json(&place, "report --top 1");
+    let top = run_json(&env, "report --top 1");
     assert_eq!(top["rows"][0]["bounced_unknown_recipient"], 1);
     assert_eq!(top["total"]["accepted"], 5);
     assert_eq!(top["more"], true);
-    until(
-        &place,
-        "report --by day,domain,tenant,class -o csv",
-        |text| {
-            text.starts_with("day,domain,tenant,class,accepted,")
-                && text.contains(",example.org,default,default,1,0,")
-        },
-    );
+    until(&env, "report --by day,domain,tenant,class -o csv", |text| {
+        text.starts_with("day,domain,tenant,class,accepted,")
+            && text.contains(",example.org,default,default,1,0,")
+    });
 
     for (action, status) in [("hold", "held"), ("drop", "dropped")] {
-        json(&place, &format!("queue {action} {dave} --yes"));
-        until(&place, &format!("trace {dave}"), |text| {
+        run_json(&env, &format!("queue {action} {dave} --yes"));
+        until(&env, &format!("trace {dave}"), |text| {
             text.contains(&format!("dave@example.net: {status}."))
         });
     }
@@ -131,23 +131,23 @@ fn documented_history_queries_match_their_output() {
         ("log --limit 10001", 2, "at most"),
         ("report --by day,day", 2, "repeats"),
     ] {
-        assert_fails(&place, command, code, reason);
+        assert_fails(&env, command, code, reason);
     }
 
-    let odd = send(&place, "odd@example.net", 21);
+    let odd = send(&env, "odd@example.net", 21);
     for command in [
         format!("trace {odd}"),
         format!("queue show {odd}"),
         "log".into(),
     ] {
         for output in ["table", "json"] {
-            let text = until(&place, &format!("{command} -o {output}"), |text| {
+            let text = until(&env, &format!("{command} -o {output}"), |text| {
                 text.contains("odd reply")
             });
             assert!(!text.contains(['\x1b', '\u{9b}', '\u{202e}']), "{text:?}");
         }
     }
-    let reply = &json(&place, "log --result deferred --to odd@example.net")["attempt"]["text"];
+    let reply = &run_json(&env, "log --result deferred --to odd@example.net")["attempt"]["text"];
     assert!(
         reply.as_str().unwrap().ends_with("\u{202e}odd reply"),
         "{reply}"
@@ -155,9 +155,9 @@ fn documented_history_queries_match_their_output() {
 }
 
 /// A `log --follow` process that is killed on drop.
-struct Follower(Child);
+struct FollowProcess(Child);
 
-impl Drop for Follower {
+impl Drop for FollowProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -166,11 +166,11 @@ impl Drop for Follower {
 
 #[test]
 fn follow_prints_events_once_and_exits_on_closed_pipe() {
-    let place = prepare(7);
-    let up = place.up(&[]);
-    let first = send(&place, "carol@example.org", 1);
-    let mut command = place.command(&words("log --follow --result accepted"));
-    let mut follower = Follower(command.stdout(Stdio::piped()).spawn().unwrap());
+    let env = env_with_history(7);
+    let up = env.up(&[]);
+    let first = send(&env, "carol@example.org", 1);
+    let mut command = env.command(&split_arguments("log --follow --result accepted"));
+    let mut follower = FollowProcess(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let (sender, printed) = mpsc::channel();
     std::thread::spawn(move || {
@@ -183,40 +183,40 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
         assert!(line.contains(&id), "{id}: {line}");
     };
     next_is(first);
-    next_is(send(&place, "carol@example.org", 2));
+    next_is(send(&env, "carol@example.org", 2));
     up.kill();
-    let _up = place.up(&[]);
-    next_is(send(&place, "carol@example.org", 3));
+    let _up = env.up(&[]);
+    next_is(send(&env, "carol@example.org", 3));
 
     let began = Instant::now();
     while follower.0.try_wait().unwrap().is_none() {
         assert!(began.elapsed() < TIMEOUT, "it outlives its reader");
-        send(&place, "carol@example.org", 4);
+        send(&env, "carol@example.org", 4);
     }
     assert!(follower.0.wait().unwrap().success());
 }
 
 #[test]
 fn queue_show_needs_no_history() {
-    let place = prepare(0);
-    let _up = place.up(&[]);
-    let id = send(&place, "carol@example.org", 1);
+    let env = env_with_history(0);
+    let _up = env.up(&[]);
+    let id = send(&env, "carol@example.org", 1);
     let expected = format!("message {id}\nfinished: delivered\n");
-    until(&place, &format!("queue show {id}"), |text| text == expected);
+    until(&env, &format!("queue show {id}"), |text| text == expected);
     for command in ["trace --to carol@example.org", "log --follow", "report"] {
-        assert_fails(&place, command, 1, "spec.events.days");
+        assert_fails(&env, command, 1, "spec.events.days");
     }
 }
 
 #[test]
 fn trace_and_log_name_the_address_that_got_redirected_mail() {
-    let place = prepare(7);
-    let cluster = std::fs::read_to_string(place.resources().join("postroad.yaml")).unwrap();
+    let env = env_with_history(7);
+    let cluster = std::fs::read_to_string(env.resources().join("postroad.yaml")).unwrap();
     let delivery = "delivery: {onlyTo: [example.net], redirectTo: qa@example.net}, events:";
-    place.declare("postroad", &cluster.replace("events:", delivery));
-    let _up = place.up(&[]);
-    let id = send(&place, "carol@example.org,ann@example.net", 1);
-    let text = until(&place, &format!("trace {id}"), |text| {
+    env.write_resource_file("postroad", &cluster.replace("events:", delivery));
+    let _up = env.up(&[]);
+    let id = send(&env, "carol@example.org,ann@example.net", 1);
+    let text = until(&env, &format!("trace {id}"), |text| {
         text.contains("(finished)")
     });
     for expected in [
@@ -226,11 +226,11 @@ fn trace_and_log_name_the_address_that_got_redirected_mail() {
     ] {
         assert!(text.contains(expected), "{text}");
     }
-    let traced = json(&place, "trace --to carol@example.org");
+    let traced = run_json(&env, "trace --to carol@example.org");
     let carol = &traced["messages"][0]["recipients"][0];
     assert_eq!(carol["redirected_to"], "qa@example.net");
     let line = until(
-        &place,
+        &env,
         "log --result delivered --to carol@example.org",
         |_| true,
     );

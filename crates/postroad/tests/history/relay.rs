@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use crate::world::TestEnv;
 
-/// A relay that takes longer than this is considered hung.
+/// Maximum wait for the relay. A relay that takes longer is considered hung.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sets up the relay with a history retention of `days`.
-pub fn prepare(days: u32) -> TestEnv {
-    let (target, smart_host) = (listen(), listen());
+/// Creates the test environment and its mock next hops, with message history kept for `days` days.
+pub fn env_with_history(days: u32) -> TestEnv {
+    let (target, smart_host) = (start_mock_server(), start_mock_server());
     let inbound = format!("inbound: {{targets: [{{host: 127.0.0.1, port: {target}}}]}}");
     let outbound = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}";
-    let place = TestEnv::new(target);
+    let env = TestEnv::new(target);
     for (kind, name, spec) in [
         (
             "RelayCluster",
@@ -41,19 +41,19 @@ pub fn prepare(days: u32) -> TestEnv {
             format!("egress: {{smartHost: {{host: 127.0.0.1, port: {smart_host}}}}}"),
         ),
     ] {
-        place.declare(name, &format!("apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n"));
+        env.write_resource_file(name, &format!("apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n"));
     }
-    place
+    env
 }
 
 /// Sends a message with the Message-ID `<order-NUMBER@example.com>`, and returns its queue id.
-pub fn send(place: &TestEnv, to: &str, number: u32) -> String {
+pub fn send(env: &TestEnv, to: &str, number: u32) -> String {
     let line = format!(
         "send --stdin --hostname client.example --server {} --from app@example.com --to {to}",
-        place.server()
+        env.smtp_address()
     );
-    let mut child = place
-        .command(&words(&line))
+    let mut child = env
+        .command(&split_arguments(&line))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -70,7 +70,7 @@ pub fn send(place: &TestEnv, to: &str, number: u32) -> String {
     stdout.split_once("queued as ").expect(&stdout).1[..26].to_owned()
 }
 
-pub fn words(line: &str) -> Vec<&str> {
+pub fn split_arguments(line: &str) -> Vec<&str> {
     line.split(' ')
         .map(|word| word.trim_matches('\''))
         .collect()
@@ -78,10 +78,10 @@ pub fn words(line: &str) -> Vec<&str> {
 
 /// Repeats a command until it succeeds and `is_wanted` accepts its output. Returns that output.
 #[track_caller]
-pub fn until(place: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
+pub fn until(env: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
     let began = Instant::now();
     loop {
-        let out = place.run(&words(command));
+        let out = env.run(&split_arguments(command));
         let text = String::from_utf8(out.stdout).unwrap();
         if out.status.success() && is_wanted(&text) {
             return text;
@@ -95,37 +95,39 @@ pub fn until(place: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -
     }
 }
 
-fn listen() -> u16 {
+fn start_mock_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let knows_bob = Arc::new(AtomicBool::new(false));
+    let bob_was_greylisted = Arc::new(AtomicBool::new(false));
     std::thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
-            let knows_bob = knows_bob.clone();
-            std::thread::spawn(move || serve(&socket, &knows_bob));
+            let bob_was_greylisted = bob_was_greylisted.clone();
+            std::thread::spawn(move || serve(&socket, &bob_was_greylisted));
         }
     });
     port
 }
 
-fn serve(mut socket: &TcpStream, knows_bob: &AtomicBool) -> Option<()> {
+fn serve(mut socket: &TcpStream, bob_was_greylisted: &AtomicBool) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
-    let mut say = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
-    say("220 next.example")?;
+    let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
+    write_line("220 next.example")?;
     loop {
         let reply = match lines.next()?.split('@').next()? {
-            "RCPT TO:<bob" if !knows_bob.swap(true, Ordering::SeqCst) => "451 4.7.1 greylisted",
+            "RCPT TO:<bob" if !bob_was_greylisted.swap(true, Ordering::SeqCst) => {
+                "451 4.7.1 greylisted"
+            }
             "RCPT TO:<dave" => "450 4.2.2 mailbox full",
             "RCPT TO:<erin" => "550 5.1.1 no such user",
             "RCPT TO:<odd" => "450 4.2.0 \x1b[2J\u{9b}H\u{202e}odd reply",
             "DATA" => {
-                say("354 go on")?;
+                write_line("354 go on")?;
                 lines.find(|line| line == ".")?;
                 "250 2.0.0 Ok: queued as 4XkT2p0Zq1"
             }
-            "QUIT" => return say("221 bye"),
+            "QUIT" => return write_line("221 bye"),
             _ => "250 ok",
         };
-        say(reply)?;
+        write_line(reply)?;
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
-/// The next hop in the stored configuration.
-const TARGET: &str = "127.0.0.1:24002";
+/// The next hop address in the configuration stored in the fixture data directories.
+const NEXT_HOP_ADDRESS: &str = "127.0.0.1:24002";
 
 fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -21,7 +21,7 @@ fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
 }
 
 /// Maps each message id to the reply its sender got. Omits messages that were already delivered.
-fn sent(release: u32, name: &str) -> HashMap<String, String> {
+fn sent_replies(release: u32, name: &str) -> HashMap<String, String> {
     let got = std::fs::read_to_string(fixture_path(release, "up-stopped.got.txt")).unwrap();
     let got: HashSet<&str> = got
         .lines()
@@ -52,28 +52,28 @@ pub fn verified_message_id(message: &[u8]) -> String {
     field("X-Id:")
 }
 
-fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &Sink) {
-    let place = TestEnv::new(0);
+fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmtpServer) {
+    let env = TestEnv::new(0);
     let unpacked = Command::new("tar")
         .arg("-xzf")
         .arg(fixture_path(release, &format!("{name}.tar.gz")))
         .arg("-C")
-        .arg(place.data().parent().unwrap())
+        .arg(env.data_dir().parent().unwrap())
         .stderr(Stdio::inherit())
         .status();
     assert!(unpacked.unwrap().success());
-    std::fs::rename(place.data().with_file_name(dir), place.data()).unwrap();
+    std::fs::rename(env.data_dir().with_file_name(dir), env.data_dir()).unwrap();
 
-    let up = place.up_without_files();
-    let documents = place.run(&["get", "-o", "json"]);
+    let up = env.up_without_files();
+    let documents = env.run(&["get", "-o", "json"]);
     let documents: serde_json::Value = serde_json::from_slice(&documents.stdout).unwrap();
     assert_eq!(documents["documents"].as_array().unwrap().len(), 5);
 
     for action in ["release", "retry"] {
-        let done = place.run(&["queue", action, "--all", "--yes"]);
+        let done = env.run(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
-    let sent = sent(release, &format!("{name}.sent.txt"));
+    let sent = sent_replies(release, &format!("{name}.sent.txt"));
     let mut pending: HashSet<&String> = HashSet::new();
     pending.extend(
         sent.iter()
@@ -91,16 +91,16 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &Sink) {
         assert!(arrived.insert(id.clone()), "{id} came twice");
     }
     if release == 2 {
-        assert_account_and_suppressions(&place);
+        assert_account_and_suppressions(&env);
     }
     assert!(up.stop().success());
-    // Messages whose senders got no reply may have arrived too. The next directory must not see
-    // them.
+    // Messages whose senders got no reply may have arrived too. Drain them, so that the check of
+    // the next data directory does not see them.
     while !sink.is_silent_for(Duration::from_millis(200)) {}
 }
 
-fn assert_account_and_suppressions(place: &TestEnv) {
-    let list = place.run(&["suppress", "list", "-o", "json"]);
+fn assert_account_and_suppressions(env: &TestEnv) {
+    let list = env.run(&["suppress", "list", "-o", "json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let entries = list["entries"].as_array().unwrap().iter();
     let addresses: Vec<_> = entries.map(|entry| entry["address"].clone()).collect();
@@ -110,9 +110,10 @@ fn assert_account_and_suppressions(place: &TestEnv) {
     );
 
     let password = std::fs::read_to_string(fixture_path(2, "password.txt")).unwrap();
-    // The recipient's domain is paused or unknown, so this message never reaches the sink.
-    let sent = place
-        .command(&["send", "--server", &place.server().to_string()])
+    // Check that the stored account can log in. The recipient's domain is paused or unknown, so
+    // this message never reaches the mock server.
+    let sent = env
+        .command(&["send", "--server", &env.smtp_address().to_string()])
         .args(["--user", "shop@default", "--from", "shop@out.test"])
         .args(["--to", "ann@paused.test"])
         .env("POSTROAD_PASSWORD", password.trim())
@@ -121,10 +122,11 @@ fn assert_account_and_suppressions(place: &TestEnv) {
     assert!(sent.status.success(), "{sent:?}");
 }
 
-/// One test for all directories, because they send to the same port.
+/// One test covers the data directories of all releases, because they all deliver to the same fixed
+/// port.
 #[test]
 fn data_of_each_release_opens_without_loss() {
-    let sink = Sink::on(TcpListener::bind(TARGET).unwrap());
+    let sink = MockSmtpServer::with_listener(TcpListener::bind(NEXT_HOP_ADDRESS).unwrap());
     for release in [1, 2] {
         assert_opens_without_loss(release, "up-stopped", "d1", &sink);
         assert_opens_without_loss(release, "up-killed", "d2", &sink);

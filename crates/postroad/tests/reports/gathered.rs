@@ -4,18 +4,18 @@ use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::hop::{Behaviour, MockHop, line};
-use super::{PLAIN, domain};
+use super::hop::{MockHop, MockHopConfig, line};
+use super::{ACCEPTS_7BIT_ONLY, domain};
 use crate::world::TestEnv;
 
-const UNKNOWN: Behaviour = Behaviour {
-    eight_bit: true,
+const REJECTS_UNKNOWN_USER: MockHopConfig = MockHopConfig {
+    offers_8bitmime: true,
     reject_with: Some("550 5.1.1 no such user"),
 };
 
 /// Submits one message and asserts that every SMTP command is accepted.
-fn submit_message(place: &TestEnv, mail: &str, recipients: &[String]) {
-    let mut socket = TcpStream::connect(place.server()).unwrap();
+fn submit_message(env: &TestEnv, mail: &str, recipients: &[String]) {
+    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
     let rcpt = recipients.iter().map(|to| format!("RCPT TO:{to}"));
     let mut commands = vec![
@@ -44,17 +44,20 @@ fn submit_message(place: &TestEnv, mail: &str, recipients: &[String]) {
 /// One message must cause one bounce, rather than one for each domain that rejects it.
 #[test]
 fn failures_at_many_domains_cause_one_bounce() {
-    let (refuses, sender) = (MockHop::start(UNKNOWN), MockHop::start(PLAIN));
-    let place = TestEnv::new(refuses.port);
+    let (rejecting_hop, sender) = (
+        MockHop::start(REJECTS_UNKNOWN_USER),
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+    );
+    let env = TestEnv::new(rejecting_hop.port);
     let mut declared = domain("shop.example", &sender);
     for n in 0..12 {
-        declared += &domain(&format!("d{n}.example"), &refuses);
+        declared += &domain(&format!("d{n}.example"), &rejecting_hop);
     }
-    place.declare("domains", &declared);
-    let _up = place.up(&[]);
+    env.write_resource_file("domains", &declared);
+    let _up = env.up(&[]);
     let to: Vec<String> = (0..12).map(|n| format!("<bob@d{n}.example>")).collect();
-    submit_message(&place, "<alice@shop.example>", &to);
-    let report = sender.next().content;
+    submit_message(&env, "<alice@shop.example>", &to);
+    let report = sender.next_attempt().content;
     for n in 0..12 {
         let named = format!("\r\nFinal-Recipient: rfc822; bob@d{n}.example\r\n");
         assert!(report.contains(&named), "{report}");
@@ -64,38 +67,44 @@ fn failures_at_many_domains_cause_one_bounce() {
 
 /// The second recipient must not get a 452, because clients do not retry such a recipient.
 #[test]
-fn recipients_of_two_tenants_are_taken_in_one_transaction() {
-    let (ours, theirs) = (MockHop::start(PLAIN), MockHop::start(PLAIN));
-    let place = TestEnv::new(ours.port);
+fn recipients_of_two_tenants_are_accepted_in_one_transaction() {
+    let (ours, theirs) = (
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+    );
+    let env = TestEnv::new(ours.port);
     let declared = domain("theirs.example", &theirs).replace(
         "metadata: {name: theirs-example}",
         "metadata: {name: theirs, namespace: team-b}",
     );
-    place.declare("theirs", &declared);
-    let _up = place.up(&[]);
+    env.write_resource_file("theirs", &declared);
+    let _up = env.up(&[]);
     let to = ["<bob@example.com>", "<carol@theirs.example>"].map(String::from);
-    submit_message(&place, "<alice@else.example>", &to);
-    assert!(ours.next().content.contains("Subject: to many"));
-    assert!(theirs.next().content.contains("Subject: to many"));
+    submit_message(&env, "<alice@else.example>", &to);
+    assert!(ours.next_attempt().content.contains("Subject: to many"));
+    assert!(theirs.next_attempt().content.contains("Subject: to many"));
 }
 
 #[test]
 fn dsn_follows_the_notify_parameter() {
-    let (takes, refuses) = (MockHop::start(PLAIN), MockHop::start(UNKNOWN));
-    let sender = MockHop::start(PLAIN);
-    let place = TestEnv::new(takes.port);
-    let declared = domain("shop.example", &sender) + &domain("dead.example", &refuses);
-    place.declare("domains", &declared);
-    let _up = place.up(&[]);
+    let (accepting_hop, rejecting_hop) = (
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockHop::start(REJECTS_UNKNOWN_USER),
+    );
+    let sender = MockHop::start(ACCEPTS_7BIT_ONLY);
+    let env = TestEnv::new(accepting_hop.port);
+    let declared = domain("shop.example", &sender) + &domain("dead.example", &rejecting_hop);
+    env.write_resource_file("domains", &declared);
+    let _up = env.up(&[]);
     let to = [
         "<bob@example.com> NOTIFY=SUCCESS ORCPT=rfc822;bob@old.example",
         "<eve@dead.example> NOTIFY=NEVER",
     ];
     let mail = "<alice@shop.example> RET=HDRS ENVID=order+2B7";
-    submit_message(&place, mail, &to.map(String::from));
+    submit_message(&env, mail, &to.map(String::from));
     // The next hop does not offer DSN, so the relay sends the notification (RFC 3461 section
     // 5.2.2).
-    let report = sender.next().content;
+    let report = sender.next_attempt().content;
     for line_text in [
         "\r\nOriginal-Envelope-Id: order+7\r\n",
         "\r\nOriginal-Recipient: rfc822;bob@old.example\r\n",
@@ -104,6 +113,6 @@ fn dsn_follows_the_notify_parameter() {
         assert!(report.contains(line_text), "{line_text}: {report}");
     }
     assert!(!report.contains("eve@dead.example"), "{report}");
-    refuses.next();
+    rejecting_hop.next_attempt();
     assert!(sender.is_silent_for(Duration::from_secs(2)));
 }

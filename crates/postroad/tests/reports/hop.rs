@@ -8,11 +8,11 @@ use std::time::Duration;
 /// How long to wait for a delivery attempt.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How the server behaves.
+/// Configures the replies of the mock SMTP server.
 #[derive(Clone, Copy, Default)]
-pub struct Behaviour {
+pub struct MockHopConfig {
     /// Offers 8BITMIME.
-    pub eight_bit: bool,
+    pub offers_8bitmime: bool,
     /// Rejects every recipient with this reply.
     pub reject_with: Option<&'static str>,
 }
@@ -21,7 +21,7 @@ pub struct Behaviour {
 #[derive(Debug, Default)]
 pub struct RecordedAttempt {
     /// The name that the client sent in EHLO.
-    pub hello: String,
+    pub ehlo_name: String,
     /// The full MAIL command.
     pub mail: String,
     /// The last RCPT command that was accepted.
@@ -36,7 +36,7 @@ pub struct MockHop {
 }
 
 impl MockHop {
-    pub fn start(behaviour: Behaviour) -> MockHop {
+    pub fn start(behaviour: MockHopConfig) -> MockHop {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (sender, recorded) = channel();
@@ -50,7 +50,7 @@ impl MockHop {
         MockHop { port, recorded }
     }
 
-    pub fn next(&self) -> RecordedAttempt {
+    pub fn next_attempt(&self) -> RecordedAttempt {
         let recorded = self.recorded.recv_timeout(TIMEOUT);
         recorded.expect("the relay comes with a message")
     }
@@ -62,44 +62,44 @@ impl MockHop {
 
 fn serve_session(
     socket: TcpStream,
-    behaviour: Behaviour,
+    behaviour: MockHopConfig,
     sender: &Sender<RecordedAttempt>,
 ) -> Option<()> {
     let mut out = socket.try_clone().ok()?;
     let mut lines = BufReader::new(socket);
-    let mut say = |text: &str| out.write_all(format!("{text}\r\n").as_bytes()).ok();
+    let mut write_line = |text: &str| out.write_all(format!("{text}\r\n").as_bytes()).ok();
     let mut recorded = RecordedAttempt::default();
-    say("220 next.example")?;
+    write_line("220 next.example")?;
     loop {
         let line = line(&mut lines)?;
         match line.split(' ').next()? {
             "EHLO" => {
-                recorded.hello = line[5..].to_owned();
-                say("250-next.example")?;
-                if behaviour.eight_bit {
-                    say("250-8BITMIME")?;
+                recorded.ehlo_name = line[5..].to_owned();
+                write_line("250-next.example")?;
+                if behaviour.offers_8bitmime {
+                    write_line("250-8BITMIME")?;
                 }
-                say("250 PIPELINING")?;
+                write_line("250 PIPELINING")?;
             }
             "MAIL" => {
                 recorded.mail = line;
-                say("250 ok")?;
+                write_line("250 ok")?;
             }
             "RCPT" => match behaviour.reject_with {
                 Some(text) => {
-                    let hello = recorded.hello.clone();
+                    let hello = recorded.ehlo_name.clone();
                     sender.send(std::mem::take(&mut recorded)).ok()?;
-                    recorded.hello = hello;
-                    say(text)?;
+                    recorded.ehlo_name = hello;
+                    write_line(text)?;
                 }
                 None => {
                     recorded.rcpt = line;
-                    say("250 ok")?;
+                    write_line("250 ok")?;
                 }
             },
-            "DATA" if behaviour.reject_with.is_some() => say("503 no recipient")?,
+            "DATA" if behaviour.reject_with.is_some() => write_line("503 no recipient")?,
             "DATA" => {
-                say("354 go on")?;
+                write_line("354 go on")?;
                 loop {
                     let line = self::line(&mut lines)?;
                     if line == "." {
@@ -108,13 +108,13 @@ fn serve_session(
                     recorded.content += line.strip_prefix('.').unwrap_or(&line);
                     recorded.content += "\r\n";
                 }
-                let hello = recorded.hello.clone();
+                let hello = recorded.ehlo_name.clone();
                 sender.send(std::mem::take(&mut recorded)).ok()?;
-                recorded.hello = hello;
-                say("250 taken")?;
+                recorded.ehlo_name = hello;
+                write_line("250 taken")?;
             }
-            "QUIT" => return say("221 bye"),
-            _ => say("250 ok")?,
+            "QUIT" => return write_line("221 bye"),
+            _ => write_line("250 ok")?,
         }
     }
 }

@@ -9,14 +9,14 @@ mod gathered;
 mod hop;
 mod late;
 
-use hop::{Behaviour, MockHop, line};
+use hop::{MockHop, MockHopConfig, line};
 
-const PLAIN: Behaviour = Behaviour {
-    eight_bit: false,
+const ACCEPTS_7BIT_ONLY: MockHopConfig = MockHopConfig {
+    offers_8bitmime: false,
     reject_with: None,
 };
-const REFUSES: Behaviour = Behaviour {
-    eight_bit: true,
+const REJECTS_RECIPIENTS: MockHopConfig = MockHopConfig {
+    offers_8bitmime: true,
     reject_with: Some("550 5.1.1 kein Postfach für diesen Namen"),
 };
 
@@ -30,8 +30,8 @@ fn domain(domain: &str, hop: &MockHop) -> String {
 }
 
 /// Submits a message and returns the server's greeting and the queue id.
-fn submit(place: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
-    let mut socket = TcpStream::connect(place.server()).unwrap();
+fn submit(env: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
+    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
     let mut reply = || loop {
         let line = line(&mut lines).unwrap();
@@ -59,7 +59,7 @@ fn submit(place: &TestEnv, from: &str, to: &str, content: &str) -> (String, Stri
     (greeting, id.unwrap_or_default().to_owned())
 }
 
-const POOLS: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
+const POOLS_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                      spec: {egress: {hostname: Mail.Shop.example.}}\n---\n\
                      apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: edge}\n\
                      spec: {hostname: smtp.shop.example}\n---\n";
@@ -67,15 +67,15 @@ const POOLS: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmeta
 /// Pool hostnames must be used, because next hops permanently reject a container's name.
 #[test]
 fn pool_hostnames_from_files_are_used() {
-    let hop = MockHop::start(PLAIN);
-    let place = TestEnv::new(hop.port);
-    place.declare("pools", POOLS);
+    let hop = MockHop::start(ACCEPTS_7BIT_ONLY);
+    let env = TestEnv::new(hop.port);
+    env.write_resource_file("pools", POOLS_YAML);
     for flag in ["15b0717dc4c2", "relay.example"] {
-        let up = place.up(&["--hostname", flag]);
-        let (greeting, _) = submit(&place, "a@else.example", "b@example.com", "Subject: x\r\n");
+        let up = env.up(&["--hostname", flag]);
+        let (greeting, _) = submit(&env, "a@else.example", "b@example.com", "Subject: x\r\n");
         assert!(greeting.starts_with("220 smtp.shop.example "), "{greeting}");
-        let attempt = hop.next();
-        assert_eq!(attempt.hello, "mail.shop.example");
+        let attempt = hop.next_attempt();
+        assert_eq!(attempt.ehlo_name, "mail.shop.example");
         let by = "\tby smtp.shop.example with ESMTP";
         assert!(attempt.content.contains(by), "{}", attempt.content);
         up.stop();
@@ -83,25 +83,28 @@ fn pool_hostnames_from_files_are_used() {
 }
 
 #[test]
-fn a_cluster_has_one_name_for_greeting_hello_and_reports() {
-    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(PLAIN));
-    let place = TestEnv::new(refuses.port);
-    place.declare("sender", &domain("shop.example", &sender));
+fn cluster_hostname_is_used_in_greeting_ehlo_and_bounces() {
+    let (rejecting_hop, sender) = (
+        MockHop::start(REJECTS_RECIPIENTS),
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+    );
+    let env = TestEnv::new(rejecting_hop.port);
+    env.write_resource_file("sender", &domain("shop.example", &sender));
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {hostname: ' Post.Bücher.example. '}\n";
-    place.declare("cluster", cluster);
-    let _up = place.up(&["--hostname", "localhost"]);
+    env.write_resource_file("cluster", cluster);
+    let _up = env.up(&["--hostname", "localhost"]);
     let name = "post.xn--bcher-kva.example";
-    let (greeting, _) = submit(&place, "a@shop.example", "b@example.com", "Subject: x\r\n");
+    let (greeting, _) = submit(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert!(greeting.starts_with(&format!("220 {name} ")), "{greeting}");
-    assert_eq!(refuses.next().hello, name);
-    let report = sender.next();
-    assert_eq!(report.hello, name);
-    for said in [
+    assert_eq!(rejecting_hop.next_attempt().ehlo_name, name);
+    let report = sender.next_attempt();
+    assert_eq!(report.ehlo_name, name);
+    for text in [
         format!("<postmaster@{name}>\r\n"),
         format!("Reporting-MTA: dns; {name}\r\n"),
     ] {
-        assert!(report.content.contains(&said), "{}", report.content);
+        assert!(report.content.contains(&text), "{}", report.content);
     }
 }
 
@@ -109,15 +112,18 @@ fn a_cluster_has_one_name_for_greeting_hello_and_reports() {
 /// of the failure.
 #[test]
 fn bounce_never_requires_8bitmime() {
-    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(PLAIN));
-    let place = TestEnv::new(refuses.port);
-    place.declare("sender", &domain("shop.example", &sender));
-    let _up = place.up(&["--hostname", "15b0717dc4c2"]);
+    let (rejecting_hop, sender) = (
+        MockHop::start(REJECTS_RECIPIENTS),
+        MockHop::start(ACCEPTS_7BIT_ONLY),
+    );
+    let env = TestEnv::new(rejecting_hop.port);
+    env.write_resource_file("sender", &domain("shop.example", &sender));
+    let _up = env.up(&["--hostname", "15b0717dc4c2"]);
     let content = format!("Subject: Grüße {}\r\nX: \u{1F4EC}\r\n", "ü".repeat(400));
-    submit(&place, "a@shop.example", "b@example.com", &content);
+    submit(&env, "a@shop.example", "b@example.com", &content);
     // Without a usable hostname, the relay uses its IP address and a domain of the tenant.
-    assert_eq!(refuses.next().hello, "[127.0.0.1]");
-    let report = sender.next();
+    assert_eq!(rejecting_hop.next_attempt().ehlo_name, "[127.0.0.1]");
+    let report = sender.next_attempt();
     assert!(!report.mail.contains("BODY=8BITMIME"), "{}", report.mail);
     assert!(report.content.is_ascii());
     assert!(
@@ -134,17 +140,20 @@ fn bounce_never_requires_8bitmime() {
 
 #[test]
 fn undeliverable_bounce_logs_warning_with_both_ids() {
-    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(REFUSES));
-    let place = TestEnv::new(refuses.port);
-    place.declare("sender", &domain("shop.example", &sender));
-    let _up = place.up(&[]);
-    let (_, id) = submit(&place, "a@shop.example", "b@example.com", "Subject: x\r\n");
+    let (rejecting_hop, sender) = (
+        MockHop::start(REJECTS_RECIPIENTS),
+        MockHop::start(REJECTS_RECIPIENTS),
+    );
+    let env = TestEnv::new(rejecting_hop.port);
+    env.write_resource_file("sender", &domain("shop.example", &sender));
+    let _up = env.up(&[]);
+    let (_, id) = submit(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert_eq!(id.len(), 26);
-    // First the message, then its bounce.
-    refuses.next();
-    sender.next();
+    // Wait for the rejected attempts to deliver the message and then its bounce.
+    rejecting_hop.next_attempt();
+    sender.next_attempt();
     let lost = || {
-        let log = place.log();
+        let log = env.log();
         let lines = log.lines().map(str::to_owned);
         let mut warnings = lines.filter(|line| line.contains("WARN") && line.contains(&id));
         warnings.next()
@@ -160,28 +169,29 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
         "{line}"
     );
     assert!(line.contains("report=") && line.contains("5.1.1"), "{line}");
-    let metrics = place.get("/metrics");
+    let metrics = env.http_get("/metrics");
     assert!(
         metrics.contains("postroad_reports_undelivered_total 1"),
         "{metrics}"
     );
 }
 
-/// Accepting such mail would send bounces to forged senders.
+/// Accepting mail for a recipient that the target server rejects would send bounces to forged
+/// senders.
 #[test]
 fn call_forward_rejects_unknown_recipient() {
-    let hop = MockHop::start(REFUSES);
-    let place = TestEnv::new(hop.port);
+    let hop = MockHop::start(REJECTS_RECIPIENTS);
+    let env = TestEnv::new(hop.port);
     let asks = "inbound: {recipients: {mode: CallForward}, ";
     let declared = domain("shop.example", &hop).replace("inbound: {", asks);
-    place.declare("asks", &declared);
-    let _up = place.up(&[]);
-    let server = place.server().to_string();
+    env.write_resource_file("asks", &declared);
+    let _up = env.up(&[]);
+    let server = env.smtp_address().to_string();
     let (from, to) = ("forged@else.example", "eve@shop.example");
-    let sent = place.run(&["send", "--server", &server, "--from", from, "--to", to]);
-    let said = [sent.stdout, sent.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
+    let sent = env.run(&["send", "--server", &server, "--from", from, "--to", to]);
+    let text = [sent.stdout, sent.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
     let refused = "550 5.1.1 <eve@shop.example>: kein Postfach f r diesen Namen";
-    assert!(!sent.status.success() && said.contains(refused), "{said}");
-    assert_eq!(hop.next().mail, "MAIL FROM:<>");
+    assert!(!sent.status.success() && text.contains(refused), "{text}");
+    assert_eq!(hop.next_attempt().mail, "MAIL FROM:<>");
 }

@@ -3,19 +3,19 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
-/// The body of a key generated for this test.
+/// The base64 body of a PEM private key that was generated for these tests.
 const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
 /// A match of this many consecutive key characters is a leak rather than a coincidence.
 const LEAK_LENGTH: usize = 8;
 
 /// Returns `dir` and all files and directories below it.
-fn tree(dir: &Path) -> Vec<PathBuf> {
+fn all_paths(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_owned()];
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.path() {
-            path if path.is_dir() => found.extend(tree(&path)),
+            path if path.is_dir() => found.extend(all_paths(&path)),
             path => found.push(path),
         }
     }
@@ -26,33 +26,33 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
 fn non_private_paths(dir: &Path) -> Vec<PathBuf> {
     let is_open =
         |path: &PathBuf| std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 != 0);
-    tree(dir).into_iter().filter(is_open).collect()
+    all_paths(dir).into_iter().filter(is_open).collect()
 }
 
 #[test]
 fn data_directory_is_private_regardless_of_umask() {
-    // Inherited by the programs that this test starts.
+    // Clear the umask. The programs that this test starts inherit it.
     rustix::process::umask(rustix::fs::Mode::empty());
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    let up = place.up(&[]);
-    place.send(b"Subject: x\n\nbody\n");
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    let up = env.up(&[]);
+    env.send(b"Subject: x\n\nbody\n");
     sink.next();
-    assert!(tree(&place.data()).len() > 20);
-    assert_eq!(non_private_paths(&place.data()), [] as [PathBuf; 0]);
+    assert!(all_paths(&env.data_dir()).len() > 20);
+    assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
     // Simulate the permissions that an earlier version left.
-    for path in tree(&place.data()) {
+    for path in all_paths(&env.data_dir()) {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
-    let up = place.up(&[]);
-    assert_eq!(non_private_paths(&place.data()), [] as [PathBuf; 0]);
+    let up = env.up(&[]);
+    assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
-    let out = place.dir.path().join("pki");
-    let made = place.run(&[
+    let out = env.dir.path().join("pki");
+    let made = env.run(&[
         "pki",
         "init",
         "--cluster",
@@ -61,14 +61,17 @@ fn data_directory_is_private_regardless_of_umask() {
         out.to_str().unwrap(),
     ]);
     assert!(made.status.success(), "{made:?}");
-    assert_eq!((tree(&out).len(), non_private_paths(&out)), (3, vec![]));
+    assert_eq!(
+        (all_paths(&out).len(), non_private_paths(&out)),
+        (3, vec![])
+    );
 }
 
 #[test]
 fn key_errors_name_the_file_and_never_leak_the_key() {
-    let place = TestEnv::new(Sink::start().port);
-    let _up = place.up(&[]);
-    let dir = place.dir.path().join("keys");
+    let env = TestEnv::new(MockSmtpServer::start().port);
+    let _up = env.up(&[]);
+    let dir = env.dir.path().join("keys");
     std::fs::create_dir_all(dir.join("secrets/s")).unwrap();
     let declare = |keys: &str| {
         let domain = format!(
@@ -80,7 +83,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
     let file = dir.join("secrets/s/private.key");
     let output = || {
         ["apply", "check"].map(|command| {
-            let out = place.run(&[command, "-f", dir.to_str().unwrap()]);
+            let out = env.run(&[command, "-f", dir.to_str().unwrap()]);
             assert_no_key_leak(command, &[out.stdout, out.stderr].concat())
         })
     };
@@ -128,7 +131,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
         &["up", "--tls", KEY],
         &["queue", "show", KEY],
     ] {
-        let out = place.run(arguments);
+        let out = env.run(arguments);
         assert!(!out.status.success(), "{arguments:?}");
         assert_no_key_leak(arguments[0], &[out.stdout, out.stderr].concat());
     }

@@ -1,4 +1,4 @@
-//! Entries for whole domains, and entries that would have no effect.
+//! Tests of suppression entries for whole domains, and of entries that would have no effect.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use super::relay::{Relay, SENDER, eventually};
 
 /// Runs a command, asserts that it succeeds and returns its standard error.
-fn warnings(relay: &Relay, command: &str) -> String {
+fn stderr_of(relay: &Relay, command: &str) -> String {
     let out = relay.place.run(&command.split(' ').collect::<Vec<_>>());
     assert!(out.status.success(), "{command}: {out:?}");
     String::from_utf8(out.stderr).unwrap()
@@ -16,7 +16,7 @@ fn warnings(relay: &Relay, command: &str) -> String {
 fn a_domain_is_suppressed_listed_exported_and_removed() {
     let relay = Relay::prepare();
     let _up = relay.up();
-    assert_eq!(warnings(&relay, "suppress add *@[127.0.0.1]"), "");
+    assert_eq!(stderr_of(&relay, "suppress add *@[127.0.0.1]"), "");
     relay.send(SENDER, "Bob@[127.0.0.1]");
     let report = relay.next_bounce();
     assert!(
@@ -24,26 +24,33 @@ fn a_domain_is_suppressed_listed_exported_and_removed() {
         "{report}"
     );
     for query in ["bob@[127.0.0.1]", "*@[127.0.0.1]", "bob@[127.0.0.1] -A"] {
-        assert_eq!(relay.list(query)[0]["address"], "*@[127.0.0.1]", "{query}");
+        assert_eq!(
+            relay.list_suppressions(query)[0]["address"],
+            "*@[127.0.0.1]",
+            "{query}"
+        );
     }
-    let stderr = warnings(&relay, "suppress remove bob@[127.0.0.1]");
+    let stderr = stderr_of(&relay, "suppress remove bob@[127.0.0.1]");
     assert!(
         stderr.contains("still suppressed by the entry '*@"),
         "{stderr}"
     );
 
-    let file = relay.file(&relay.run("suppress export"));
+    let file = relay.write_csv(&relay.run("suppress export"));
     relay.run("suppress remove *@[127.0.0.1]");
     relay.send(SENDER, "bob@[127.0.0.1]");
     assert_eq!(relay.receive().0, "bob@[127.0.0.1]");
-    let stderr = warnings(&relay, &format!("suppress import {file}"));
+    let stderr = stderr_of(&relay, &format!("suppress import {file}"));
     assert!(stderr.contains("whole domains: *@[127.0.0.1]"), "{stderr}");
     relay.send(SENDER, "eve@[127.0.0.1]");
     assert!(relay.next_bounce().contains("suppression list"));
 
     relay.run("suppress add *@Bücher.example");
-    assert_eq!(relay.list("bob@xn--bcher-kva.example").len(), 1);
-    assert_eq!(relay.list("bob@shop.bücher.example").len(), 0);
+    assert_eq!(
+        relay.list_suppressions("bob@xn--bcher-kva.example").len(),
+        1
+    );
+    assert_eq!(relay.list_suppressions("bob@shop.bücher.example").len(), 0);
 }
 
 #[test]
@@ -51,18 +58,18 @@ fn a_command_that_can_match_nothing_warns() {
     let relay = Relay::prepare();
     let _up = relay.up();
     let typo = "tenant defualt, so its list matches no mail; known tenants: default";
-    // The queue learns the tenants from the other nodes.
-    eventually(|| warnings(&relay, "suppress list --tenant defualt").contains(typo));
+    // Retry, because the queue learns the list of tenants from the other nodes.
+    eventually(|| stderr_of(&relay, "suppress list --tenant defualt").contains(typo));
     for (command, expected) in [
         ("export --tenant defualt", typo),
         ("remove a@else.example --tenant defualt", typo),
         ("add a@else.example --tenant defualt", typo),
         ("add no-reply*@else.example", "the only wildcard is"),
     ] {
-        let stderr = warnings(&relay, &format!("suppress {command}"));
+        let stderr = stderr_of(&relay, &format!("suppress {command}"));
         assert!(stderr.contains(expected), "{command}: {stderr}");
     }
-    assert_eq!(warnings(&relay, "suppress add a@else.example"), "");
+    assert_eq!(stderr_of(&relay, "suppress add a@else.example"), "");
     for pattern in ["@else.example", "else.example", "*@*.else.example", "*"] {
         let out = relay.place.run(&["suppress", "add", pattern]);
         assert_eq!(out.status.code(), Some(2), "{pattern}: {out:?}");
@@ -77,10 +84,11 @@ fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
     let port = slow.local_addr().unwrap().port().to_string();
     let _up = relay.place.up(&["--smtp-port", &port]);
     relay.send(SENDER, "bob@[127.0.0.1]");
-    // The message has passed the check, and waits for the greeting.
+    // Once the delivery node connects, the message has passed the suppression check and waits for
+    // the greeting.
     let (mut socket, _) = slow.accept().unwrap();
     relay.run("suppress add *@[127.0.0.1]");
-    // The delivery node knows the entry once it suppresses new mail.
+    // Wait until the delivery node has loaded the entry, which shows when it suppresses new mail.
     eventually(|| {
         relay.send(SENDER, "eve@[127.0.0.1]");
         relay.run("log --result suppressed").contains("eve@")

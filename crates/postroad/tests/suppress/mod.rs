@@ -16,7 +16,7 @@ use suppression::{Checker, DAY_MS, Status, record_feedback};
 use relay::{Relay, SENDER, eventually};
 
 #[test]
-fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
+fn suppressed_recipient_bounces_and_others_get_the_message() {
     let relay = Relay::prepare();
     let up = relay.up();
     relay.run(
@@ -61,7 +61,7 @@ fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
     assert_eq!(relay.receive().0, "bob@[127.0.0.1]");
 }
 
-fn yesterday(kind: Kind, recipient: &str) -> Event {
+fn event_from_yesterday(kind: Kind, recipient: &str) -> Event {
     Event {
         kind,
         time_ms: UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - DAY_MS,
@@ -81,15 +81,15 @@ async fn second_day_bounce_suppresses_except_for_inbound_domains() {
     let _up = relay.up();
     let (queue, settings) = (relay.client(), SuppressionSettings::default());
     for address in ["gone@example.com", "gone@[127.0.0.1]"] {
-        let first = yesterday(Kind::LateBounce, address);
+        let first = event_from_yesterday(Kind::LateBounce, address);
         for _ in 0..2 {
             record_feedback(&queue, &first, settings).await.unwrap();
         }
         relay.send(SENDER, address);
         assert!(relay.next_bounce().contains("no such user"));
     }
-    eventually(|| !relay.list("gone@[127.0.0.1]").is_empty());
-    let entries = relay.list("--cause bounce");
+    eventually(|| !relay.list_suppressions("gone@[127.0.0.1]").is_empty());
+    let entries = relay.list_suppressions("--cause bounce");
     assert!(
         entries.len() == 1 && entries[0]["expires"].is_string(),
         "{entries:?}"
@@ -101,12 +101,16 @@ async fn second_day_bounce_suppresses_except_for_inbound_domains() {
     );
     assert!(relay.next_bounce().contains(&cause));
 
-    let complaint = yesterday(Kind::Complained, "Zoe@Bücher.example");
+    let complaint = event_from_yesterday(Kind::Complained, "Zoe@Bücher.example");
     record_feedback(&queue, &complaint, settings).await.unwrap();
-    assert_eq!(relay.list("@BÜCHER.example")[0]["cause"], "complaint");
+    assert_eq!(
+        relay.list_suppressions("@BÜCHER.example")[0]["cause"],
+        "complaint"
+    );
 }
 
-/// A checker that has loaded the keys of all shards.
+/// Returns a suppression checker that has loaded the keys of the suppression entries from all
+/// shards.
 async fn loaded_checker(relay: &Relay) -> Arc<Checker> {
     let queue = relay.client();
     queue.records().shards().await.unwrap();
@@ -115,8 +119,9 @@ async fn loaded_checker(relay: &Relay) -> Arc<Checker> {
     let early = [checker.screen("default", "eve@else.example").unwrap()];
     assert_eq!(checker.confirm(&early).await, [Status::Clear]);
     let follower = checker.clone();
-    tokio::spawn(async move { follower.follow().await });
-    // A few hashes may collide.
+    tokio::spawn(async move { follower.sync_keys().await });
+    // Wait until unlisted addresses no longer need a lookup. A few still may, because of hash
+    // collisions.
     eventually(|| {
         (0..200)
             .filter_map(|n| checker.screen("nobody", &format!("{n}@else.example")))
@@ -187,7 +192,7 @@ fn the_manual_runs_and_an_import_never_shortens_an_entry() {
                 "PATH",
                 Path::new(env!("CARGO_BIN_EXE_postroad")).parent().unwrap(),
             )
-            .env("POSTROAD_DATA", relay.place.data())
+            .env("POSTROAD_DATA", relay.place.data_dir())
             .current_dir(dir)
             .output()
             .unwrap();
@@ -197,11 +202,11 @@ fn the_manual_runs_and_an_import_never_shortens_an_entry() {
         );
     }
     assert_eq!(
-        relay.list("--limit 2").last().unwrap()["address"],
+        relay.list_suppressions("--limit 2").last().unwrap()["address"],
         "finn@else.example"
     );
 
-    let file = relay.file("email;until\neva@else.example;2099-01-01\nnew@else.example\nold@else.example;2020-01-01\nbob\n");
+    let file = relay.write_csv("email;until\neva@else.example;2099-01-01\nnew@else.example\nold@else.example;2020-01-01\nbob\n");
     let refused = relay.place.run(&["suppress", "import", &file]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(
@@ -218,7 +223,7 @@ fn the_manual_runs_and_an_import_never_shortens_an_entry() {
 #[test]
 fn a_dry_run_needs_no_queue() {
     let relay = Relay::prepare();
-    let file = relay.file("Bob@Bücher.example, COMPLAINT");
+    let file = relay.write_csv("Bob@Bücher.example, COMPLAINT");
     let stdout = relay.run(&format!("suppress import --dry-run {file}"));
     assert!(
         stdout.contains(r#""default","bob@xn--bcher-kva.example","complaint""#),
@@ -246,7 +251,7 @@ async fn a_million_entries() {
     let addresses: Vec<String> = (0..ENTRIES)
         .map(|n| format!("user{n}@[127.0.0.1]"))
         .collect();
-    let file = relay.file(&addresses.join("\n"));
+    let file = relay.write_csv(&addresses.join("\n"));
     let (start, before) = (Instant::now(), resident_mib(up.process_id()));
     assert!(
         relay

@@ -10,20 +10,20 @@ use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use serde_json::Value;
 
-use crate::world::{TestEnv, Up};
+use crate::world::{TestEnv, UpProcess};
 
-/// A relay that takes longer than this is considered hung.
+/// Maximum wait for the relay. A relay that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const SENDER: &str = "app@example.com";
 
 /// A message's comma-separated recipients, and its content on one line.
-type Received = (String, String);
+type ReceivedMessage = (String, String);
 
 pub struct Relay {
     pub place: TestEnv,
     port: u16,
-    received: mpsc::Receiver<Received>,
+    received: mpsc::Receiver<ReceivedMessage>,
 }
 
 impl Relay {
@@ -37,12 +37,12 @@ impl Relay {
                 std::thread::spawn(move || serve(&socket, &sender));
             }
         });
-        let place = TestEnv::new(port);
-        let inbound = std::fs::read_to_string(place.resources().join("domain.yaml")).unwrap();
+        let env = TestEnv::new(port);
+        let inbound = std::fs::read_to_string(env.resources().join("domain.yaml")).unwrap();
         let both = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}, inbound:";
-        place.declare("domain", &inbound.replace("inbound:", both));
+        env.write_resource_file("domain", &inbound.replace("inbound:", both));
         Relay {
-            place,
+            place: env,
             port,
             received,
         }
@@ -50,10 +50,10 @@ impl Relay {
 
     /// Starts the relay and waits until every shard accepts suppressions. A new cluster must first
     /// upgrade its storage format.
-    pub fn up(&self) -> Up {
+    pub fn up(&self) -> UpProcess {
         let up = self.restart();
         let rows: Vec<String> = (0..40).map(|n| format!("{n}@else.example")).collect();
-        let file = self.file(&rows.join("\n"));
+        let file = self.write_csv(&rows.join("\n"));
         eventually(|| {
             self.place
                 .run(&["suppress", "import", &file, "--tenant", "probe"])
@@ -63,12 +63,12 @@ impl Relay {
         up
     }
 
-    pub fn restart(&self) -> Up {
+    pub fn restart(&self) -> UpProcess {
         self.place.up(&["--smtp-port", &self.port.to_string()])
     }
 
     /// Writes a file and returns its path.
-    pub fn file(&self, text: &str) -> String {
+    pub fn write_csv(&self, text: &str) -> String {
         let path = self.place.dir.path().join("list.csv");
         std::fs::write(&path, text).unwrap();
         path.to_str().unwrap().to_owned()
@@ -81,20 +81,20 @@ impl Relay {
         String::from_utf8(out.stdout).unwrap()
     }
 
-    pub fn list(&self, flags: &str) -> Vec<Value> {
+    pub fn list_suppressions(&self, flags: &str) -> Vec<Value> {
         let found: Value =
             serde_json::from_str(&self.run(&format!("suppress list -o json {flags}"))).unwrap();
         found["entries"].as_array().unwrap().clone()
     }
 
     pub fn send(&self, from: &str, to: &str) {
-        let server = self.place.server();
+        let server = self.place.smtp_address();
         self.run(&format!(
             "send --hostname client.example --server {server} --from {from} --to {to}"
         ));
     }
 
-    pub fn receive(&self) -> Received {
+    pub fn receive(&self) -> ReceivedMessage {
         self.received
             .recv_timeout(TIMEOUT)
             .expect("a message arrives")
@@ -108,7 +108,7 @@ impl Relay {
     }
 
     pub fn client(&self) -> QueueClient {
-        let data = self.place.data();
+        let data = self.place.data_dir();
         let up: Value =
             serde_json::from_slice(&std::fs::read(data.join("up.json")).unwrap()).unwrap();
         QueueClient::new(ClientConfig {
@@ -128,31 +128,31 @@ pub fn eventually(mut is_done: impl FnMut() -> bool) {
 }
 
 /// Serves one SMTP session, accepting every recipient except `gone@`.
-fn serve(mut socket: &TcpStream, sender: &mpsc::Sender<Received>) -> Option<()> {
+fn serve(mut socket: &TcpStream, sender: &mpsc::Sender<ReceivedMessage>) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
-    let mut say = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
+    let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
     let mut recipients = Vec::new();
-    say("220 next.example")?;
+    write_line("220 next.example")?;
     loop {
         let line = lines.next()?;
         match line.get(..4)? {
             "MAIL" => recipients.clear(),
             "RCPT" if line.contains("<gone@") => {
-                say("550 5.1.1 no such user")?;
+                write_line("550 5.1.1 no such user")?;
                 continue;
             }
             "RCPT" => recipients.push(line.split(['<', '>']).nth(1)?.to_owned()),
             "DATA" => {
-                say("354 go on")?;
+                write_line("354 go on")?;
                 let content = lines.by_ref().take_while(|line| line != ".");
                 let content: Vec<String> = content.map(|line| line.trim().to_owned()).collect();
                 sender
                     .send((recipients.join(","), content.join(" ")))
                     .ok()?;
             }
-            "QUIT" => return say("221 bye"),
+            "QUIT" => return write_line("221 bye"),
             _ => {}
         }
-        say("250 ok")?;
+        write_line("250 ok")?;
     }
 }

@@ -22,7 +22,8 @@ struct Surface {
     metrics: Vec<String>,
 }
 
-/// Collects one section from the lists of all releases.
+/// Collects one section, selected by `part`, from the `release-N.json` interface list of every
+/// release.
 fn from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
     [
         include_str!("release-1.json"),
@@ -33,7 +34,7 @@ fn from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
     .collect()
 }
 
-fn checkout() -> PathBuf {
+fn repository_root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.ancestors().nth(2).unwrap().to_owned()
 }
@@ -45,7 +46,7 @@ fn missing(wanted: &[String], current: &BTreeSet<String>) -> Vec<String> {
 }
 
 #[test]
-fn every_command_flag_variable_and_word_of_each_release_is_known() {
+fn cli_stays_compatible_with_each_release() {
     for (name, wanted) in from_all_releases(|release| release.commands) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         let output = command.args(name.split_whitespace()).arg("--help").output();
@@ -59,15 +60,15 @@ fn every_command_flag_variable_and_word_of_each_release_is_known() {
 }
 
 #[test]
-fn every_field_and_word_of_resources_of_each_release_is_known() {
+fn resource_schemas_stay_compatible_with_each_release() {
     let mut current = BTreeSet::new();
-    for file in fs::read_dir(checkout().join("charts/postroad/definitions")).unwrap() {
+    for file in fs::read_dir(repository_root().join("charts/postroad/definitions")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         let definition: Value = serde_saphyr::from_str(&text).unwrap();
         let kind = definition["spec"]["names"]["kind"].as_str().unwrap();
         for version in definition["spec"]["versions"].as_array().unwrap() {
             let base = format!("{kind}/{}", version["name"].as_str().unwrap());
-            fields(&version["schema"]["openAPIV3Schema"], &base, &mut current);
+            collect_schema_paths(&version["schema"]["openAPIV3Schema"], &base, &mut current);
         }
     }
     let missing = missing(&from_all_releases(|release| release.resources), &current);
@@ -76,16 +77,16 @@ fn every_field_and_word_of_resources_of_each_release_is_known() {
 
 /// Collects the paths of a schema: `.name` for a field, `[]` for list items and `=word` for an enum
 /// value.
-fn fields(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
+fn collect_schema_paths(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
     into.insert(path.to_owned());
     for word in schema["enum"].as_array().into_iter().flatten() {
         into.insert(format!("{path}={}", word.as_str().unwrap_or_default()));
     }
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-        fields(field, &format!("{path}.{name}"), into);
+        collect_schema_paths(field, &format!("{path}.{name}"), into);
     }
     if schema["items"].is_object() {
-        fields(&schema["items"], &format!("{path}[]"), into);
+        collect_schema_paths(&schema["items"], &format!("{path}[]"), into);
     }
 }
 
@@ -93,27 +94,27 @@ fn fields(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
 fn every_chart_value_of_each_release_is_known() {
     let mut current = BTreeSet::new();
     for chart in ["postroad", "postroad-cluster"] {
-        let file = checkout().join(format!("charts/{chart}/values.yaml"));
+        let file = repository_root().join(format!("charts/{chart}/values.yaml"));
         let values: Value = serde_saphyr::from_str(&fs::read_to_string(file).unwrap()).unwrap();
-        keys(&values, chart, &mut current);
+        collect_key_paths(&values, chart, &mut current);
     }
     let missing = missing(&from_all_releases(|release| release.values), &current);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-fn keys(value: &Value, path: &str, into: &mut BTreeSet<String>) {
+fn collect_key_paths(value: &Value, path: &str, into: &mut BTreeSet<String>) {
     into.insert(path.to_owned());
     for (name, inner) in value.as_object().into_iter().flatten() {
-        keys(inner, &format!("{path}.{name}"), into);
+        collect_key_paths(inner, &format!("{path}.{name}"), into);
     }
 }
 
 #[test]
 fn protobuf_stays_compatible_with_each_release() {
     let mut current = BTreeSet::new();
-    for file in fs::read_dir(checkout().join("proto/postroad/v1")).unwrap() {
+    for file in fs::read_dir(repository_root().join("proto/postroad/v1")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
-        wire::read(&text, &mut current);
+        wire::collect_wire_definitions(&text, &mut current);
     }
     let missing = missing(&from_all_releases(|release| release.wire), &current);
     assert!(missing.is_empty(), "{missing:?}");
@@ -123,7 +124,7 @@ fn protobuf_stays_compatible_with_each_release() {
 fn every_metric_of_each_release_is_written() {
     let mut sources = String::new();
     for directory in ["crates", "operator"] {
-        read_all(&checkout().join(directory), &mut sources);
+        append_rust_sources(&repository_root().join(directory), &mut sources);
     }
     let written = |name: &&String| !sources.contains(&format!("\"{name}\""));
     let metrics = from_all_releases(|release| release.metrics);
@@ -132,11 +133,11 @@ fn every_metric_of_each_release_is_written() {
 }
 
 /// Appends all non-test Rust sources below `directory` to `into`.
-fn read_all(directory: &Path, into: &mut String) {
+fn append_rust_sources(directory: &Path, into: &mut String) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() && !path.ends_with("tests") {
-            read_all(&path, into);
+            append_rust_sources(&path, into);
         } else if path.extension().is_some_and(|ending| ending == "rs") {
             into.push_str(&fs::read_to_string(path).unwrap());
         }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-/// Adds `Message: LABEL TYPE = NUMBER`, `Enum: WORD = NUMBER` and `rpc Service.Call` for each in
-/// `text`.
-pub fn read(text: &str, into: &mut BTreeSet<String>) {
+/// Adds `Message: LABEL TYPE = NUMBER`, `Enum: WORD = NUMBER` or `rpc Service.Call` to `into` for
+/// each field, enum value and RPC in the `.proto` source `text`.
+pub fn collect_wire_definitions(text: &str, into: &mut BTreeSet<String>) {
     // The keyword and name of each open block.
     let mut open: Vec<(&str, &str)> = Vec::new();
     for line in text.lines() {

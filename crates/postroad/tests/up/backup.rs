@@ -1,18 +1,18 @@
-//! A backup of one relay is restored to another.
+//! Tests that a backup of one relay can be restored to another.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// Retries a command until it succeeds. A new queue accepts suppressions only after it has upgraded
 /// its storage format.
 #[track_caller]
-fn succeed(place: &TestEnv, arguments: &[&str]) -> String {
+fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let output = place.run(arguments);
+        let output = env.run(arguments);
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
@@ -23,13 +23,13 @@ fn succeed(place: &TestEnv, arguments: &[&str]) -> String {
 
 #[test]
 fn a_backup_says_that_applied_configuration_is_not_included() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    let (path, files) = (place.dir.path().join("backup.tar.gz"), place.resources());
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    let (path, files) = (env.dir.path().join("backup.tar.gz"), env.resources());
     let (path, files) = (path.to_str().unwrap(), files.to_str().unwrap());
-    let _up = place.up_without_files();
-    succeed(&place, &["apply", "-f", files]);
-    let saved = succeed(&place, &["backup", path, "-f", files]);
+    let _up = env.up_without_files();
+    run_until_success(&env, &["apply", "-f", files]);
+    let saved = run_until_success(&env, &["backup", path, "-f", files]);
     for expected in ["document(s) of the writer `apply`", "-f must name"] {
         assert!(saved.contains(expected), "{saved}");
     }
@@ -37,17 +37,17 @@ fn a_backup_says_that_applied_configuration_is_not_included() {
 
 #[test]
 fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
-    let sink = Sink::start();
+    let sink = MockSmtpServer::start();
     let (old, new) = (TestEnv::new(sink.port), TestEnv::new(sink.port));
     let path = old.dir.path().join("backup.tar.gz");
     let (file, from, to) = (path.to_str().unwrap(), old.resources(), new.resources());
     let (from_flag, to_flag) = (from.to_str().unwrap(), to.to_str().unwrap());
-    old.declare(
+    old.write_resource_file(
         "sender",
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
          spec: {domain: shop.example, outbound: {}}\n",
     );
-    succeed(
+    run_until_success(
         &old,
         &[
             "account",
@@ -61,35 +61,38 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
     );
     let up = old.up(&[]);
     for tenant in ["default", "shop"] {
-        succeed(
+        run_until_success(
             &old,
             &["suppress", "add", "bob@example.net", "--tenant", tenant],
         );
     }
-    let lists = succeed(&old, &["suppress", "export", "-A"]);
-    let saved = succeed(&old, &["backup", file, "-f", from_flag]);
+    let lists = run_until_success(&old, &["suppress", "export", "-A"]);
+    let saved = run_until_success(&old, &["backup", file, "-f", from_flag]);
     assert!(!saved.contains("stored in the queue"), "{saved}");
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     drop(up);
 
     let restore = ["restore", file, "-f", to_flag];
-    new.declare("domain", "# mine");
+    new.write_resource_file("domain", "# mine");
     assert_eq!(new.run(&restore).status.code(), Some(1));
     assert_eq!(fs::read(to.join("domain.yaml")).unwrap(), b"# mine");
-    assert!(!new.data().exists());
+    assert!(!new.data_dir().exists());
     fs::remove_dir_all(&to).unwrap();
-    assert!(succeed(&new, &restore).contains("lists are not restored yet"));
-    assert!(!new.data().join("up.json").exists() && !new.data().join("queue-1").exists());
+    assert!(run_until_success(&new, &restore).contains("lists are not restored yet"));
+    assert!(!new.data_dir().join("up.json").exists() && !new.data_dir().join("queue-1").exists());
     let import = ["restore", file, "--suppressions"];
     assert_eq!(new.run(&import).status.code(), Some(3));
 
     let _up = new.up(&[]);
-    succeed(&new, &import);
-    assert_eq!(succeed(&new, &["suppress", "export", "-A"]), lists);
+    run_until_success(&new, &import);
+    assert_eq!(
+        run_until_success(&new, &["suppress", "export", "-A"]),
+        lists
+    );
     assert_eq!(lists.matches("bob@example.net").count(), 2);
-    assert!(succeed(&new, &["account", "list", "-f", to_flag]).contains("shop"));
+    assert!(run_until_success(&new, &["account", "list", "-f", to_flag]).contains("shop"));
     for name in ["data/seal/1", "data/tls/tls.crt", "resources/domain.yaml"] {
-        let read = |place: &TestEnv| fs::read(place.dir.path().join(name)).unwrap();
+        let read = |env: &TestEnv| fs::read(env.dir.path().join(name)).unwrap();
         assert_eq!(read(&new), read(&old), "{name}");
     }
 }

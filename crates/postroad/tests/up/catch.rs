@@ -1,4 +1,4 @@
-//! `delivery.catch` with `up` and `postroad inbox`, for two tenants.
+//! Tests of `delivery.catch`, which diverts outgoing mail to `postroad inbox`, with two tenants.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -7,34 +7,36 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 use serde_json::Value;
 
-use crate::commands::{MESSAGES, wait_for_backoff};
-use crate::dev::{Running, exchange};
-use crate::world::{Sink, TestEnv};
+use crate::commands::{MESSAGES_TO_TRIGGER_BACKOFF, wait_for_backoff};
+use crate::dev::{ChildGuard, exchange};
+use crate::world::{MockSmtpServer, TestEnv};
 
-/// `shop:one` and `blog:two`, for HTTP Basic authentication.
-const SHOP: &str = "c2hvcDpvbmU=";
-const BLOG: &str = "YmxvZzp0d28=";
-/// `default:three`.
-const DEFAULT: &str = "ZGVmYXVsdDp0aHJlZQ==";
-/// `shop:two`, `../passwords/shop:one`, and `default:`, whose password file is empty.
-const WRONG: [&str; 3] = [
+/// The HTTP Basic credentials `shop:one` and (next constant) `blog:two`, in base64.
+const SHOP_CREDENTIALS: &str = "c2hvcDpvbmU=";
+const BLOG_CREDENTIALS: &str = "YmxvZzp0d28=";
+/// The HTTP Basic credentials `default:three`, in base64.
+const DEFAULT_CREDENTIALS: &str = "ZGVmYXVsdDp0aHJlZQ==";
+/// Invalid HTTP Basic credentials in base64: `shop:two`, `../passwords/shop:one`, and `default:`,
+/// whose password file is empty.
+const INVALID_CREDENTIALS: [&str; 3] = [
     "c2hvcDp0d28=",
     "Li4vcGFzc3dvcmRzL3Nob3A6b25l",
     "ZGVmYXVsdDo=",
 ];
 
-/// Starts `postroad inbox` on an SMTP port (0: any). Returns that port and the web address too.
-fn start_inbox(place: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (Running, u16, String) {
-    let passwords = place.dir.path().join("passwords");
+/// Starts `postroad inbox` on the SMTP port `port` (0 picks a free one). Returns the process, its
+/// SMTP port and its web address.
+fn start_inbox(env: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (ChildGuard, u16, String) {
+    let passwords = env.dir.path().join("passwords");
     std::fs::create_dir(&passwords).unwrap();
     for (tenant, password) in tenants {
         std::fs::write(passwords.join(tenant), password).unwrap();
     }
     let arguments =
         format!("inbox --passwords passwords --listen 127.0.0.1:{port} --web-listen 127.0.0.1:0");
-    let mut command = place.command(&arguments.split(' ').collect::<Vec<_>>());
-    command.current_dir(place.dir.path()).stdout(Stdio::piped());
-    let mut inbox = Running(command.spawn().unwrap());
+    let mut command = env.command(&arguments.split(' ').collect::<Vec<_>>());
+    command.current_dir(env.dir.path()).stdout(Stdio::piped());
+    let mut inbox = ChildGuard(command.spawn().unwrap());
     let mut lines = BufReader::new(inbox.0.stdout.take().unwrap()).lines();
     let mut next = |label: &str| {
         let line = lines.next().unwrap().unwrap();
@@ -45,27 +47,28 @@ fn start_inbox(place: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (Running
     (inbox, port.parse().unwrap(), web)
 }
 
-fn declare(place: &TestEnv, file: &str, rest: &str) {
+fn declare(env: &TestEnv, file: &str, rest: &str) {
     let resource = format!("apiVersion: postroad.dev/v1alpha1\n{rest}\n");
-    place.declare(file, &resource);
+    env.write_resource_file(file, &resource);
 }
 
-/// Catches all mail except that of `TestEnv::send`.
-fn declare_catch(place: &TestEnv, port: u16) {
+/// Configures the relay to divert all mail to the inbox at `port`, except mail to b@example.com,
+/// which `TestEnv::send` uses.
+fn declare_catch(env: &TestEnv, port: u16) {
     let cluster = format!(
         "kind: RelayCluster\nmetadata: {{name: c}}\nspec: {{\
          access: {{allowedNamespaces: {{from: All}}, domainOwnership: Trust}}, delivery: \
          {{onlyTo: [b@example.com], catch: {{host: 127.0.0.1, port: {port}}}}}}}"
     );
-    declare(place, "cluster", &cluster);
+    declare(env, "cluster", &cluster);
 }
 
-fn submit(place: &TestEnv, to: &str, header: &str) {
+fn submit(env: &TestEnv, to: &str, header: &str) {
     let session = format!(
         "EHLO client.example\r\nMAIL FROM:<a@elsewhere.example>\r\nRCPT TO:<{to}>\r\n\
          DATA\r\n{header}\r\n\r\nHello\r\n.\r\nQUIT\r\n"
     );
-    let replies = exchange(&place.server().to_string(), true, &session);
+    let replies = exchange(&env.smtp_address().to_string(), true, &session);
     assert!(replies.contains("queued as"), "{replies}");
 }
 
@@ -80,28 +83,29 @@ fn get(web: &str, login: &str, path: &str) -> (String, String) {
 
 #[test]
 fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
-    let (sink, port) = (Sink::start(), free_port().unwrap());
-    let place = TestEnv::new(sink.port);
-    declare_catch(&place, port);
-    let _up = place.up(&[]);
-    for _ in 0..MESSAGES {
-        submit(&place, "ann@example.com", "Subject: caught");
+    let (sink, port) = (MockSmtpServer::start(), free_port().unwrap());
+    let env = TestEnv::new(sink.port);
+    declare_catch(&env, port);
+    let _up = env.up(&[]);
+    for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
+        submit(&env, "ann@example.com", "Subject: caught");
     }
-    wait_for_backoff(&place);
+    wait_for_backoff(&env);
 
-    // It goes to the same domain as the caught mail.
-    place.send(b"Subject: allowed\n\nHello\n");
+    // This message goes to the same domain as the caught mail, but must not be delayed by the
+    // inbox's backoff.
+    env.send(b"Subject: allowed\n\nHello\n");
     let delivered = String::from_utf8(sink.next()).unwrap();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
 
-    let (_inbox, _, web) = start_inbox(&place, port, &[("default", "three")]);
+    let (_inbox, _, web) = start_inbox(&env, port, &[("default", "three")]);
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         // Repeated, because a retry skips mail that is leased at that moment.
-        place.run(&["queue", "retry", "--destination", "example.com", "--yes"]);
-        let (_, list) = get(&web, DEFAULT, "/api/v1/messages");
+        env.run(&["queue", "retry", "--destination", "example.com", "--yes"]);
+        let (_, list) = get(&web, DEFAULT_CREDENTIALS, "/api/v1/messages");
         let list: Value = serde_json::from_str(&list).unwrap();
-        if list["total"] == MESSAGES {
+        if list["total"] == MESSAGES_TO_TRIGGER_BACKOFF {
             break;
         }
         assert!(Instant::now() < deadline, "{list}");
@@ -112,27 +116,28 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
 
 #[test]
 fn each_tenant_sees_only_its_own_caught_mail() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
     let tenants = [("shop", "one\n"), ("blog", "two"), ("default", "\n")];
-    let (_inbox, port, web) = start_inbox(&place, 0, &tenants);
-    declare_catch(&place, port);
+    let (_inbox, port, web) = start_inbox(&env, 0, &tenants);
+    declare_catch(&env, port);
     for tenant in ["shop", "blog"] {
         let domain = format!(
             "kind: RelayDomain\nmetadata: {{name: d, namespace: {tenant}}}\nspec: {{domain: \
              {tenant}.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}",
             sink.port
         );
-        declare(&place, tenant, &domain);
+        declare(&env, tenant, &domain);
     }
-    let _up = place.up(&[]);
+    let _up = env.up(&[]);
     for tenant in ["shop", "blog"] {
-        // The message itself claims to be shop's.
+        // Forge the inbox header field, which must not move the message into the inbox of tenant
+        // `shop`.
         let header = format!("X-Postroad-Inbox: shop\r\nSubject: {tenant}");
-        submit(&place, &format!("ann@{tenant}.example"), &header);
+        submit(&env, &format!("ann@{tenant}.example"), &header);
     }
 
-    for (login, tenant) in [(BLOG, "blog"), (SHOP, "shop")] {
+    for (login, tenant) in [(BLOG_CREDENTIALS, "blog"), (SHOP_CREDENTIALS, "shop")] {
         let (_, list) = get(&web, login, "/api/v1/messages?wait=30s");
         let list: Value = serde_json::from_str(&list).unwrap();
         assert_eq!(list["total"], 1, "{list}");
@@ -140,12 +145,12 @@ fn each_tenant_sees_only_its_own_caught_mail() {
         let id = list["messages"][0]["ID"].as_str().unwrap();
         assert_eq!(get(&web, login, &format!("/inbox/{id}")).0, "200");
     }
-    for login in WRONG {
+    for login in INVALID_CREDENTIALS {
         assert_eq!(get(&web, login, "/api/v1/messages").0, "401");
     }
 
     // The first message that reaches the real next hop is the one that `onlyTo` names.
-    place.send(b"Subject: allowed\n\nHello\n");
+    env.send(b"Subject: allowed\n\nHello\n");
     let delivered = String::from_utf8(sink.next()).unwrap();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
     assert!(!delivered.contains("X-Postroad-Inbox"), "{delivered}");

@@ -6,12 +6,12 @@ use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -36,14 +36,14 @@ fn assert_status(response: &str, status: u16) {
 
 #[test]
 fn the_printed_link_logs_one_browser_in() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
     let up_address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
-    let _up = place.up(&["--web-listen", &up_address]);
+    let _up = env.up(&["--web-listen", &up_address]);
     assert_status(&get(&up_address, "/", &up_address, ""), 401);
 
-    let mut command = place.command(&["console", "--web-listen", "127.0.0.1:0"]);
-    let mut console = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut command = env.command(&["console", "--web-listen", "127.0.0.1:0"]);
+    let mut console = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut line = String::new();
     let mut stdout = BufReader::new(console.0.stdout.take().unwrap());
     stdout.read_line(&mut line).unwrap();

@@ -1,4 +1,4 @@
-//! `queue show --content` against a real `up`.
+//! End-to-end test of `queue show --content` against a running `postroad up`.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -6,26 +6,27 @@ use std::time::{Duration, Instant};
 use rpc::{Role, pki};
 
 use crate::world::{TestEnv, without_trace};
-use crate::{MESSAGE, list, with_crlf};
+use crate::{MESSAGE, queue_list_json, with_crlf};
 
 #[test]
 fn reading_content_is_authorized_exact_and_logged() {
     // The next hop never greets, so the message stays in the queue.
     let next_hop = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut place = TestEnv::new(next_hop.local_addr().unwrap().port());
-    place.env.push(("POSTROAD_LOG", "info".into()));
-    let _up = place.up(&["--log-format", "json"]);
-    // More than one range of 1 MiB, with lines that all differ.
+    let mut env = TestEnv::new(next_hop.local_addr().unwrap().port());
+    env.env.push(("POSTROAD_LOG", "info".into()));
+    let _up = env.up(&["--log-format", "json"]);
+    // Make the message larger than one 1 MiB read range, with distinct lines so that misplaced
+    // ranges are detected.
     let filler: String = (0..20_000).map(|n| format!("{n:070}\n")).collect();
     let message = [MESSAGE, b"\x1b[2J\n".as_slice(), filler.as_bytes()].concat();
-    place.send(&message);
-    let listed = list(&place, &[]);
+    env.send(&message);
+    let listed = queue_list_json(&env, &[]);
     let id = listed["items"][0]["message"].as_str().unwrap();
 
     let read = |role: Role, name: &str| {
-        let own = place.dir.path().join(name);
-        pki::issue(&place.data().join("pki/ca"), role, name, &own).unwrap();
-        let mut command = place.command(&["queue", "show", id, "--content", "--pki"]);
+        let own = env.dir.path().join(name);
+        pki::issue(&env.data_dir().join("pki/ca"), role, name, &own).unwrap();
+        let mut command = env.command(&["queue", "show", id, "--content", "--pki"]);
         command.arg(own).env("USER", "ann").output().unwrap()
     };
     for (role, name, reason) in [
@@ -48,8 +49,8 @@ fn reading_content_is_authorized_exact_and_logged() {
         let parts = ["was read", id, certificate.as_str(), "\"ann\""];
         let is_reading = |line: &&str| parts.iter().all(|part| line.contains(part));
         let deadline = Instant::now() + Duration::from_secs(30);
-        while place.log().lines().filter(is_reading).count() != 2 {
-            assert!(Instant::now() < deadline, "{}", place.log());
+        while env.log().lines().filter(is_reading).count() != 2 {
+            assert!(Instant::now() < deadline, "{}", env.log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child process that is killed on drop.
-pub struct Running(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -26,7 +26,7 @@ fn postroad(dir: &Path, arguments: &str) -> Command {
     command
 }
 
-fn stdout(dir: &Path, arguments: &str) -> String {
+fn stdout_of(dir: &Path, arguments: &str) -> String {
     let output = postroad(dir, arguments).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -51,14 +51,14 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let mut child = postroad(dir, "dev --listen 127.0.0.1:0 --web-listen 127.0.0.1:0")
-        // `up` would refuse to start with these.
+        // `dev` must ignore these variables, which would keep `up` from starting.
         .env("POSTROAD_FILES", "missing")
         .env("POSTROAD_TLS_CA", "missing")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let printed = BufReader::new(child.stdout.take().unwrap());
-    let _dev = Running(child);
+    let _dev = ChildGuard(child);
     let (sender, lines) = mpsc::channel();
     std::thread::spawn(move || {
         for line in printed.lines().map_while(Result::ok) {
@@ -82,8 +82,8 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     };
 
     assert!(exchange(tls, true, "EHLO app\r\nQUIT\r\n").contains("STARTTLS"));
-    // Logs in as "a" with the password "b". Mail to the address literal could be delivered without
-    // DNS.
+    // Log in as "a" with the password "b". The recipient is an address literal, which needs no DNS,
+    // and must still be caught.
     let replies = exchange(
         &smtp,
         true,
@@ -114,13 +114,13 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     ];
     for (name, _) in cases {
         let send = format!("send --server {smtp} --from app@shop.example --to {name}@catch.test");
-        stdout(dir, &send);
+        stdout_of(dir, &send);
     }
     let deadline = Instant::now() + TIMEOUT;
     for (name, kind) in cases {
         // Without --data: the command finds `dev` by itself.
         let log = format!("log --result {kind} -o json");
-        while !stdout(dir, &log).contains(&format!("\"{name}@catch.test\"")) {
+        while !stdout_of(dir, &log).contains(&format!("\"{name}@catch.test\"")) {
             assert!(Instant::now() < deadline, "no event {kind}");
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
 const ESCAPED: &str = r"a\u202eb\u2028c@example.com";
@@ -12,8 +12,8 @@ fn is_escaped(text: &str) -> bool {
     text.contains(ESCAPED) && !text.contains(['\u{202e}', '\u{2028}'])
 }
 
-fn send_from_test_address(place: &TestEnv) {
-    let mut socket = TcpStream::connect(place.server()).unwrap();
+fn send_from_test_address(env: &TestEnv) {
+    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
     let mut replies = BufReader::new(socket.try_clone().unwrap())
         .lines()
         .map(Result::unwrap);
@@ -36,12 +36,12 @@ fn send_from_test_address(place: &TestEnv) {
 #[test]
 fn text_and_json_logs_escape_an_address() {
     for format in ["text", "json"] {
-        let sink = Sink::start();
-        let mut place = TestEnv::new(sink.port);
-        place.env.push(("POSTROAD_LOG", "info".into()));
-        let up = place.up(&["--log-format", format]);
-        send_from_test_address(&place);
+        let sink = MockSmtpServer::start();
+        let mut env = TestEnv::new(sink.port);
+        env.env.push(("POSTROAD_LOG", "info".into()));
+        let up = env.up(&["--log-format", format]);
+        send_from_test_address(&env);
         assert!(up.stop().success());
-        assert!(is_escaped(&place.log()), "{}", place.log());
+        assert!(is_escaped(&env.log()), "{}", env.log());
     }
 }

@@ -6,11 +6,11 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::private_ca::issue;
-use crate::world::{Sink, TestEnv, Up};
+use crate::private_ca::issue_certificate;
+use crate::world::{MockSmtpServer, TestEnv, UpProcess};
 
 #[track_caller]
-fn stdout(output: Output) -> String {
+fn stdout_of(output: Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     String::from_utf8(output.stdout).unwrap()
@@ -22,9 +22,9 @@ fn password(settings: &str) -> &str {
     found.unwrap().trim()
 }
 
-/// The provider is a second relay, which forwards mail to other domains only after a login.
-/// Its directory holds `ca.crt` and the `password` of `shop@default`.
-fn start_provider(sink: &Sink) -> (TestEnv, Up) {
+/// Starts a second relay as the smart host provider. It forwards mail to other domains only after a
+/// login. Its directory holds `ca.crt` and the `password` file of `shop@default`.
+fn start_provider(sink: &MockSmtpServer) -> (TestEnv, UpProcess) {
     let provider = TestEnv::new(sink.port);
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
@@ -33,27 +33,34 @@ fn start_provider(sink: &Sink) -> (TestEnv, Up) {
          spec: {{egress: {{smartHost: {{host: 127.0.0.1, port: {}}}}}}}\n",
         sink.port
     );
-    provider.declare("shop", &resources);
+    provider.write_resource_file("shop", &resources);
     let mut add = provider.command(&["account", "add", "shop", "--sender", "shop.example", "-f"]);
     let added = add.arg(provider.resources()).output().unwrap();
     let note = String::from_utf8_lossy(&added.stderr).into_owned();
-    let certificate = provider.data().join("tls/tls.crt");
+    let certificate = provider.data_dir().join("tls/tls.crt");
     assert!(note.contains(certificate.to_str().unwrap()), "{note}");
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
-    fs::write(path("password"), password(&stdout(added))).unwrap();
-    fs::write(path("ca.crt"), issue(&provider.dir.path().join("tls"))).unwrap();
+    fs::write(path("password"), password(&stdout_of(added))).unwrap();
+    fs::write(
+        path("ca.crt"),
+        issue_certificate(&provider.dir.path().join("tls")),
+    )
+    .unwrap();
     let running = provider.up(&["--hostname", "provider.example", "--tls", &path("tls")]);
     (provider, running)
 }
 
 #[test]
 fn env_vars_configure_an_authenticated_smart_host() {
-    let sink = Sink::start();
+    let sink = MockSmtpServer::start();
     let (provider, _provider) = start_provider(&sink);
     let secret = fs::read_to_string(provider.dir.path().join("password")).unwrap();
     let mut relay = TestEnv::new(sink.port);
     relay.env = vec![
-        ("POSTROAD_SMART_HOST", provider.server().to_string().into()),
+        (
+            "POSTROAD_SMART_HOST",
+            provider.smtp_address().to_string().into(),
+        ),
         ("POSTROAD_SMART_HOST_USERNAME", "shop@default".into()),
         ("POSTROAD_SMART_HOST_PASSWORD", secret.clone().into()),
         ("POSTROAD_ALLOWED_NETWORKS", "127.0.0.1/32".into()),
@@ -62,7 +69,8 @@ fn env_vars_configure_an_authenticated_smart_host() {
     ];
     let _relay = relay.up_without_files();
 
-    // The running relay holds the lock, so a start that is wrongly accepted ends with code 1.
+    // Each invalid setting must exit with code 2. One that is wrongly accepted exits with code 1,
+    // because the running relay holds the lock.
     for (name, value) in [
         ("POSTROAD_ALLOWED_NETWORKS", ""),
         ("POSTROAD_ALLOWED_NETWORKS", "0.0.0.0/0"),
@@ -84,11 +92,11 @@ fn env_vars_configure_an_authenticated_smart_host() {
     let send = |from: &str| {
         let mut send = relay.command(&["send", "--from", from, "--to", "bob@example.net"]);
         send.args(["--hostname", "client.example"]);
-        send.args(["--server", &relay.server().to_string()]);
+        send.args(["--server", &relay.smtp_address().to_string()]);
         send.output().unwrap()
     };
     assert!(!send("test@other.example").status.success());
-    stdout(send("test@shop.example"));
+    stdout_of(send("test@shop.example"));
     let arrived = String::from_utf8(sink.next()).unwrap();
     assert!(arrived.contains("provider.example"), "{arrived}");
     assert!(!relay.log().contains(&secret));
@@ -96,13 +104,13 @@ fn env_vars_configure_an_authenticated_smart_host() {
 
 #[test]
 fn init_configures_dkim_and_an_authenticated_smart_host() {
-    let sink = Sink::start();
+    let sink = MockSmtpServer::start();
     let (provider, _provider) = start_provider(&sink);
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
     let relay = TestEnv::new(sink.port);
     let init = || {
         let mut command = relay.command(&["init", "--domain", "shop.example"]);
-        command.args(["--smart-host", &provider.server().to_string()]);
+        command.args(["--smart-host", &provider.smtp_address().to_string()]);
         command.args(["--username", "shop@default"]);
         command.args(["--password-file", &path("password")]);
         command.arg(relay.resources()).output().unwrap()
@@ -110,7 +118,7 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
     assert_eq!(init().status.code(), Some(1), "the directory is not empty");
     assert_eq!(fs::read_dir(relay.resources()).unwrap().count(), 1);
     fs::remove_dir_all(relay.resources()).unwrap();
-    let printed = stdout(init());
+    let printed = stdout_of(init());
     let record = "postroad._domainkey.shop.example. IN TXT \"v=DKIM1; k=rsa; p=";
     assert!(printed.contains(record), "{printed}");
 
@@ -118,9 +126,9 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
     let mut send = relay.command(&["send", "--user", "app@default"]);
     send.args(["--from", "test@shop.example", "--to", "bob@example.net"]);
     send.args(["--hostname", "client.example"]);
-    send.args(["--server", &relay.server().to_string()]);
+    send.args(["--server", &relay.smtp_address().to_string()]);
     send.env("POSTROAD_PASSWORD", password(&printed));
-    stdout(send.output().unwrap());
+    stdout_of(send.output().unwrap());
     let arrived = String::from_utf8(sink.next()).unwrap();
     for part in ["DKIM-Signature:", "s=postroad;", "provider.example"] {
         assert!(arrived.contains(part), "{part} is missing from {arrived}");
@@ -130,7 +138,7 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
 #[test]
 fn on_a_terminal_init_asks_until_each_answer_is_valid() {
     let dir = tempfile::tempdir().unwrap();
-    let mut child = on_terminal("\"$PROGRAM\" init", dir.path());
+    let mut child = spawn_in_terminal("\"$PROGRAM\" init", dir.path());
     let mut screen = String::new();
     for (prompt, line) in [
         ("send from: ", ""),
@@ -147,7 +155,7 @@ fn on_a_terminal_init_asks_until_each_answer_is_valid() {
         ("[app]: ", "My App"),
         ("[app]: ", "web"),
     ] {
-        answer(&mut child, &mut screen, prompt, &format!("{line}\n"));
+        answer_prompt(&mut child, &mut screen, prompt, &format!("{line}\n"));
     }
     let mut terminal = child.stdout.take().unwrap();
     terminal.read_to_string(&mut screen).unwrap();
@@ -169,7 +177,7 @@ fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
     let dir = tempfile::tempdir().unwrap();
     // The trap lets the shell outlive the signal and show the terminal's settings.
     let shell = "trap : INT; \"$PROGRAM\" init; stty -a";
-    let mut child = on_terminal(shell, dir.path());
+    let mut child = spawn_in_terminal(shell, dir.path());
     let mut screen = String::new();
     for (prompt, keys) in [
         ("send from: ", "shop.example\n"),
@@ -179,7 +187,7 @@ fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
         ("[apikey]: ", "\n"),
         ("Password of apikey: ", "half\x03"),
     ] {
-        answer(&mut child, &mut screen, prompt, keys);
+        answer_prompt(&mut child, &mut screen, prompt, keys);
     }
     let mut terminal = child.stdout.take().unwrap();
     terminal.read_to_string(&mut screen).unwrap();
@@ -191,7 +199,7 @@ fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
 
 /// Runs a shell command on a terminal provided by util-linux's `script`. `timeout` ends a stuck
 /// dialog.
-fn on_terminal(shell: &str, dir: &Path) -> Child {
+fn spawn_in_terminal(shell: &str, dir: &Path) -> Child {
     Command::new("timeout")
         .args(["60", "script", "-qefc", shell, "/dev/null"])
         .env("PROGRAM", env!("CARGO_BIN_EXE_postroad"))
@@ -204,7 +212,7 @@ fn on_terminal(shell: &str, dir: &Path) -> Child {
 }
 
 /// Waits for the prompt, then types the keys.
-fn answer(child: &mut Child, screen: &mut String, prompt: &str, keys: &str) {
+fn answer_prompt(child: &mut Child, screen: &mut String, prompt: &str, keys: &str) {
     let start = screen.len();
     while !screen[start..].ends_with(prompt) {
         let mut byte = [0];

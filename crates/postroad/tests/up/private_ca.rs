@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// Writes a certificate for 127.0.0.1 into `dir` and returns its CA's certificate.
-pub fn issue(dir: &Path) -> String {
+pub fn issue_certificate(dir: &Path) -> String {
     let mut params = CertificateParams::default();
     params
         .distinguished_name
@@ -26,18 +26,18 @@ pub fn issue(dir: &Path) -> String {
 }
 
 /// Declares a domain in its own file. `TestEnv::new` names the file for example.com `domain`.
-fn declare(place: &TestEnv, name: &str, domain: &str, inbound: &str) {
+fn declare(env: &TestEnv, name: &str, domain: &str, inbound: &str) {
     let resource = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
          spec: {{domain: {domain}, inbound: {{{inbound}}}}}\n"
     );
-    place.declare(name, &resource);
+    env.write_resource_file(name, &resource);
 }
 
 /// Sends a message. Returns whether the relay accepted it, and the output of `send`.
-fn try_send(place: &TestEnv, to: &str) -> (bool, String) {
-    let server = place.server().to_string();
-    let mut command = place.command(&["send", "--from", "a@elsewhere.example", "--to", to]);
+fn try_send(env: &TestEnv, to: &str) -> (bool, String) {
+    let server = env.smtp_address().to_string();
+    let mut command = env.command(&["send", "--from", "a@elsewhere.example", "--to", to]);
     command.args(["--hostname", "client.example", "--server", &server]);
     let out = command.output().unwrap();
     let output = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
@@ -47,7 +47,7 @@ fn try_send(place: &TestEnv, to: &str) -> (bool, String) {
 /// The target is a second relay, which knows only `ann` at two of its domains.
 #[test]
 fn private_ca_target_works_once_its_secret_exists() {
-    let sink = Sink::start();
+    let sink = MockSmtpServer::start();
     let target = TestEnv::new(sink.port);
     let listed = format!(
         "targets: [{{host: 127.0.0.1, port: {}}}], recipients: {{mode: List, list: [ann]}}",
@@ -56,7 +56,7 @@ fn private_ca_target_works_once_its_secret_exists() {
     declare(&target, "shop", "shop.example", &listed);
     declare(&target, "other", "other.example", &listed);
     let tls = target.dir.path().join("tls");
-    let ca = issue(&tls);
+    let ca = issue_certificate(&tls);
     let _target = target.up(&[
         "--hostname",
         "target.example",
@@ -64,19 +64,19 @@ fn private_ca_target_works_once_its_secret_exists() {
         tls.to_str().unwrap(),
     ]);
 
-    let port = target.server().port();
-    let place = TestEnv::new(port);
+    let port = target.smtp_address().port();
+    let env = TestEnv::new(port);
     let server = format!("host: 127.0.0.1, port: {port}, tls: Required");
     let with_ca = format!("targets: [{{{server}, caSecretName: company}}]");
     let without_ca = format!("targets: [{{{server}}}]");
     let checked = |targets: &str| format!("{targets}, recipients: {{mode: CallForward}}");
-    declare(&place, "domain", "example.com", &with_ca);
-    declare(&place, "shop", "shop.example", &checked(&with_ca));
-    declare(&place, "other", "other.example", &checked(&without_ca));
-    let _up = place.up(&[]);
+    declare(&env, "domain", "example.com", &with_ca);
+    declare(&env, "shop", "shop.example", &checked(&with_ca));
+    declare(&env, "other", "other.example", &checked(&without_ca));
+    let _up = env.up(&[]);
 
-    place.send(b"Subject: private\n\nbody\n");
-    let waiting = || crate::list(&place, &[]).to_string();
+    env.send(b"Subject: private\n\nbody\n");
+    let waiting = || crate::queue_list_json(&env, &[]).to_string();
     let until = Instant::now() + Duration::from_secs(60);
     while !waiting().contains("the CA Secret default/company is missing") {
         assert!(Instant::now() < until, "{}", waiting());
@@ -84,16 +84,17 @@ fn private_ca_target_works_once_its_secret_exists() {
     }
     assert!(sink.is_silent_for(Duration::ZERO));
 
-    let secret = place.resources().join("secrets/company");
+    let secret = env.resources().join("secrets/company");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("ca.crt"), ca).unwrap();
     let arrived = String::from_utf8(sink.next()).unwrap();
     assert!(arrived.contains("Subject: private"), "{arrived}");
 
-    // The edge accepts the recipient if the target is slow to answer.
+    // Retry, because the edge accepts the recipient if the target is slow to answer the recipient
+    // check.
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let (accepted, output) = try_send(&place, "eve@shop.example");
+        let (accepted, output) = try_send(&env, "eve@shop.example");
         if !accepted && output.contains("550 ") {
             break;
         }
@@ -102,6 +103,6 @@ fn private_ca_target_works_once_its_secret_exists() {
     }
     // This domain names no CA Secret, so the edge cannot verify recipients with the target and
     // accepts them all.
-    let (accepted, output) = try_send(&place, "eve@other.example");
+    let (accepted, output) = try_send(&env, "eve@other.example");
     assert!(accepted, "{output}");
 }

@@ -3,9 +3,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
-/// The test's own address is in the permitted network, as a load balancer's often is.
+/// A `RelayDomain` whose permitted network contains the test's own address, as is often true of a
+/// load balancer's address.
 const DOMAIN: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -45,7 +46,7 @@ fn recipient(server: SocketAddr, header: &str) -> String {
     last
 }
 
-fn only_permitted_clients_relay(server: SocketAddr) {
+fn assert_only_permitted_clients_relay(server: SocketAddr) {
     for (client, code) in [("127.0.0.9", "250 "), ("198.51.100.7", "550 5.7.1 ")] {
         let header = format!("PROXY TCP4 {client} 127.0.0.1 40000 25\r\n");
         let reply = recipient(server, &header);
@@ -57,26 +58,26 @@ fn only_permitted_clients_relay(server: SocketAddr) {
 
 #[test]
 fn relay_permission_uses_client_address_behind_proxy() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    place.declare("shop", DOMAIN);
-    let up = place.up(&["--proxy-trusted-networks", "127.0.0.1/32"]);
-    only_permitted_clients_relay(place.server());
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    env.write_resource_file("shop", DOMAIN);
+    let up = env.up(&["--proxy-trusted-networks", "127.0.0.1/32"]);
+    assert_only_permitted_clients_relay(env.smtp_address());
     assert!(up.stop().success());
 
-    let up = place.up(&["--client-address", "unknown"]);
-    let reply = recipient(place.server(), "");
+    let up = env.up(&["--client-address", "unknown"]);
+    let reply = recipient(env.smtp_address(), "");
     assert!(reply.starts_with("550 5.7.1 "), "{reply}");
     assert!(up.stop().success());
 
-    place.declare("edge", POOL);
-    let _up = place.up(&[]);
-    only_permitted_clients_relay(place.server());
+    env.write_resource_file("edge", POOL);
+    let _up = env.up(&[]);
+    assert_only_permitted_clients_relay(env.smtp_address());
 }
 
 #[test]
 fn invalid_proxy_settings_are_rejected_with_reason() {
-    let place = TestEnv::new(9);
+    let env = TestEnv::new(9);
     for (flag, value, reason) in [
         ("--proxy-trusted-networks", "0.0.0.0/0", "is everybody"),
         (
@@ -86,7 +87,7 @@ fn invalid_proxy_settings_are_rejected_with_reason() {
         ),
         ("--client-address", "header", "ProxyProtocol"),
     ] {
-        let out = place.run(&["up", flag, value]);
+        let out = env.run(&["up", flag, value]);
         let stderr = String::from_utf8_lossy(&out.stderr);
         assert_eq!(out.status.code(), Some(2), "{stderr}");
         assert!(stderr.contains(reason), "{stderr}");

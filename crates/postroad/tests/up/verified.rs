@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// Sends a message forged from a domain with the DMARC policy `reject`, and returns the client's
 /// output.
-fn forge(place: &TestEnv, to: &str) -> String {
-    let mut command = place.command(&["send", "--stdin", "--from", "a@strict.example"]);
-    let server = place.server().to_string();
+fn send_forged_message(env: &TestEnv, to: &str) -> String {
+    let mut command = env.command(&["send", "--stdin", "--from", "a@strict.example"]);
+    let server = env.smtp_address().to_string();
     command.args([
         "--to",
         to,
@@ -29,26 +29,26 @@ fn forge(place: &TestEnv, to: &str) -> String {
 
 #[test]
 fn forged_mail_is_marked_by_default_and_refused_where_the_domain_enforces() {
-    let sink = Sink::start();
-    let place = TestEnv::new(sink.port);
-    place.declare(
+    let sink = MockSmtpServer::start();
+    let env = TestEnv::new(sink.port);
+    env.write_resource_file(
         "more",
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: bank}\n\
          spec: {domain: bank.example, inbound: {verification: Enforce}}\n---\n\
          apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: in}\nspec: {authenticationId: id.example}\n",
     );
-    let _up = place.up(&[]);
-    let output = forge(&place, "b@bank.example");
+    let _up = env.up(&[]);
+    let output = send_forged_message(&env, "b@bank.example");
     let refusal = "550 5.7.1 refused by the DMARC policy of strict.example";
     assert!(output.contains(refusal), "{output}");
-    let output = forge(&place, "b@example.com");
+    let output = send_forged_message(&env, "b@example.com");
     assert!(output.contains("250 2.0.0"), "{output}");
     let arrived = String::from_utf8(sink.next()).unwrap();
     for text in ["Authentication-Results: id.example;", "dmarc=fail"] {
         assert!(arrived.contains(text), "{arrived}");
     }
     assert!(!arrived.contains("dmarc=pass"), "{arrived}");
-    let metrics = place.get("/metrics");
+    let metrics = env.http_get("/metrics");
     for counted in [
         "postroad_accepted_messages_total{outcome=\"dmarc\"} 1",
         "postroad_verification_results_total{method=\"dmarc\",result=\"fail\"} 2",

@@ -6,13 +6,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::releases::verified_message_id;
-use crate::world::{Sink, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 const ARCHIVE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/data/version-4/up.tar.gz"
 );
-const MESSAGES: usize = 20;
+const MESSAGE_COUNT: usize = 20;
 
 fn envelope_id(report: &[u8]) -> String {
     let report = String::from_utf8_lossy(report);
@@ -23,16 +23,20 @@ fn envelope_id(report: &[u8]) -> String {
     id.expect("the report quotes ENVID").to_owned()
 }
 
-fn assert_all_arrive(sink: &Sink, id: fn(&[u8]) -> String) {
-    let sent: BTreeSet<String> = (0..MESSAGES).map(|n| format!("m{n}")).collect();
-    let arrived: BTreeSet<String> = (0..MESSAGES).map(|_| id(&sink.next())).collect();
+fn assert_all_arrive(sink: &MockSmtpServer, id: fn(&[u8]) -> String) {
+    let sent: BTreeSet<String> = (0..MESSAGE_COUNT).map(|n| format!("m{n}")).collect();
+    let arrived: BTreeSet<String> = (0..MESSAGE_COUNT).map(|_| id(&sink.next())).collect();
     assert_eq!(arrived, sent);
 }
 
 #[test]
 fn version_4_data_opens_without_loss() {
-    let (ours, theirs, sender) = (Sink::start(), Sink::start(), Sink::start());
-    let place = TestEnv::new(ours.port);
+    let (ours, theirs, sender) = (
+        MockSmtpServer::start(),
+        MockSmtpServer::start(),
+        MockSmtpServer::start(),
+    );
+    let env = TestEnv::new(ours.port);
     for (name, namespace, port) in [
         ("theirs", "team-b", theirs.port),
         ("shop", "default", sender.port),
@@ -41,22 +45,22 @@ fn version_4_data_opens_without_loss() {
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\n\
              spec: {{domain: {name}.example, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n"
         );
-        place.declare(name, &domain);
+        env.write_resource_file(name, &domain);
     }
     let unpacked = Command::new("tar")
         .args(["-xzf", ARCHIVE, "-C"])
-        .arg(place.dir.path())
+        .arg(env.dir.path())
         .status();
     assert!(unpacked.unwrap().success());
 
-    let up = place.up(&[]);
+    let up = env.up(&[]);
     let upgraded = (0..300).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        String::from_utf8_lossy(&place.run(&["upgrade"]).stdout).contains("newest")
+        String::from_utf8_lossy(&env.run(&["upgrade"]).stdout).contains("newest")
     });
-    assert!(upgraded, "{}", place.log());
+    assert!(upgraded, "{}", env.log());
     for action in ["retry", "release"] {
-        let done = place.run(&["queue", action, "--all", "--yes"]);
+        let done = env.run(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
     assert_all_arrive(&ours, verified_message_id);

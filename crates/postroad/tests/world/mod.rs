@@ -11,22 +11,22 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port;
 
-/// A process that takes longer than this is considered hung.
+/// Maximum wait for the relay process. A process that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
 /// removed.
-pub struct Sink {
+pub struct MockSmtpServer {
     pub port: u16,
     messages: mpsc::Receiver<Vec<u8>>,
 }
 
-impl Sink {
-    pub fn start() -> Sink {
-        Sink::on(TcpListener::bind("127.0.0.1:0").unwrap())
+impl MockSmtpServer {
+    pub fn start() -> MockSmtpServer {
+        MockSmtpServer::with_listener(TcpListener::bind("127.0.0.1:0").unwrap())
     }
 
-    pub fn on(listener: TcpListener) -> Sink {
+    pub fn with_listener(listener: TcpListener) -> MockSmtpServer {
         let port = listener.local_addr().unwrap().port();
         let (sender, messages) = mpsc::channel();
         std::thread::spawn(move || {
@@ -36,7 +36,7 @@ impl Sink {
                 std::thread::spawn(move || serve_session(socket, &sender));
             }
         });
-        Sink { port, messages }
+        MockSmtpServer { port, messages }
     }
 
     pub fn next(&self) -> Vec<u8> {
@@ -53,12 +53,12 @@ impl Sink {
 fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()> {
     let mut out = socket.try_clone().ok()?;
     let mut lines = BufReader::new(socket);
-    let mut say = |text: &str| out.write_all(text.as_bytes()).ok();
-    say("220 sink.example\r\n")?;
+    let mut write_reply = |text: &str| out.write_all(text.as_bytes()).ok();
+    write_reply("220 sink.example\r\n")?;
     loop {
         match line(&mut lines)?.to_ascii_uppercase().get(..4)? {
             b"DATA" => {
-                say("354 go on\r\n")?;
+                write_reply("354 go on\r\n")?;
                 let mut content = Vec::new();
                 loop {
                     let line = line(&mut lines)?;
@@ -69,14 +69,14 @@ fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()
                     }
                 }
                 sender.send(content).ok()?;
-                say("250 taken\r\n")?;
+                write_reply("250 taken\r\n")?;
             }
-            b"EHLO" => say("250-sink.example\r\n250-8BITMIME\r\n250 PIPELINING\r\n")?,
+            b"EHLO" => write_reply("250-sink.example\r\n250-8BITMIME\r\n250 PIPELINING\r\n")?,
             b"QUIT" => {
-                say("221 bye\r\n")?;
+                write_reply("221 bye\r\n")?;
                 return None;
             }
-            _ => say("250 ok\r\n")?,
+            _ => write_reply("250 ok\r\n")?,
         }
     }
 }
@@ -87,13 +87,14 @@ fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
     (!line.is_empty()).then_some(line)
 }
 
-/// A data directory and resource directory that outlive the processes using them.
+/// A test environment for `postroad up`: a temporary data directory, resource directory and ports,
+/// which persist across restarts.
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
     /// Extra environment variables for `up`.
     pub env: Vec<(&'static str, PathBuf)>,
-    smtp: u16,
-    http: u16,
+    smtp_port: u16,
+    admin_port: u16,
 }
 
 impl TestEnv {
@@ -111,18 +112,18 @@ impl TestEnv {
         TestEnv {
             dir,
             env: Vec::new(),
-            smtp,
-            http,
+            smtp_port: smtp,
+            admin_port: http,
         }
     }
 
     /// Returns the relay's SMTP address.
-    pub fn server(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.smtp))
+    pub fn smtp_address(&self) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.smtp_port))
     }
 
     /// Writes the resource file `name`.yaml.
-    pub fn declare(&self, name: &str, resources: &str) {
+    pub fn write_resource_file(&self, name: &str, resources: &str) {
         let file = self.dir.path().join(format!("resources/{name}.yaml"));
         std::fs::write(file, resources).unwrap();
     }
@@ -132,7 +133,7 @@ impl TestEnv {
         self.dir.path().join("resources")
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
@@ -146,23 +147,23 @@ impl TestEnv {
     }
 
     /// Starts `up` with the resource directory and waits until it accepts mail.
-    pub fn up(&self, more: &[&str]) -> Up {
+    pub fn up(&self, extra_args: &[&str]) -> UpProcess {
         let resources = self.resources();
-        self.start(&[&["-f", resources.to_str().unwrap()], more].concat())
+        self.start(&[&["-f", resources.to_str().unwrap()], extra_args].concat())
     }
 
     /// Starts `up` without `-f`, so it uses the config stored in its queue.
-    pub fn up_without_files(&self) -> Up {
+    pub fn up_without_files(&self) -> UpProcess {
         self.start(&[])
     }
 
-    fn start(&self, more: &[&str]) -> Up {
+    fn start(&self, extra_args: &[&str]) -> UpProcess {
         let log = std::fs::File::options()
             .create(true)
             .append(true)
             .open(self.log_path())
             .unwrap();
-        let name: &[&str] = match more.contains(&"--hostname") {
+        let name: &[&str] = match extra_args.contains(&"--hostname") {
             true => &[],
             false => &["--hostname", "relay.example"],
         };
@@ -170,11 +171,11 @@ impl TestEnv {
             .arg("up")
             .args(name)
             .arg("--data")
-            .arg(self.data())
-            .args(["--listen", &format!("127.0.0.1:{}", self.smtp)])
-            .args(["--admin-listen", &format!("127.0.0.1:{}", self.http)])
+            .arg(self.data_dir())
+            .args(["--listen", &format!("127.0.0.1:{}", self.smtp_port)])
+            .args(["--admin-listen", &format!("127.0.0.1:{}", self.admin_port)])
             .args(["--segment-bytes", "4MiB"])
-            .args(more)
+            .args(extra_args)
             // Simulate the container image, which has no CA certificates.
             .env("SSL_CERT_FILE", "/nowhere")
             .env("SSL_CERT_DIR", "/nowhere")
@@ -188,7 +189,7 @@ impl TestEnv {
             .unwrap();
         let mut first = String::new();
         let stdout = child.stdout.take().unwrap();
-        let up = Up(child);
+        let up = UpProcess(child);
         BufReader::new(stdout).read_line(&mut first).unwrap();
         let log = self.log();
         assert!(first.starts_with("postroad accepts "), "{first:?}\n{log}");
@@ -205,7 +206,7 @@ impl TestEnv {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         command
             .args(arguments)
-            .env("POSTROAD_DATA", self.data())
+            .env("POSTROAD_DATA", self.data_dir())
             .stdin(Stdio::null());
         command
     }
@@ -215,7 +216,7 @@ impl TestEnv {
         let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
             .args(["send", "--stdin", "--from", "a@elsewhere.example"])
             .args(["--to", "b@example.com", "--hostname", "client.example"])
-            .args(["--server", &format!("127.0.0.1:{}", self.smtp)])
+            .args(["--server", &format!("127.0.0.1:{}", self.smtp_port)])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -228,8 +229,8 @@ impl TestEnv {
     }
 
     /// Sends an HTTP GET to the admin port and returns the response with its headers.
-    pub fn get(&self, path: &str) -> String {
-        let mut socket = TcpStream::connect(("127.0.0.1", self.http)).unwrap();
+    pub fn http_get(&self, path: &str) -> String {
+        let mut socket = TcpStream::connect(("127.0.0.1", self.admin_port)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).unwrap();
         let mut answer = String::new();
@@ -239,9 +240,9 @@ impl TestEnv {
 }
 
 /// A running `up`; killed when dropped.
-pub struct Up(Child);
+pub struct UpProcess(Child);
 
-impl Up {
+impl UpProcess {
     pub fn process_id(&self) -> u32 {
         self.0.id()
     }
@@ -267,7 +268,7 @@ impl Up {
     }
 }
 
-impl Drop for Up {
+impl Drop for UpProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 
 /// The only zone served, in wire format. It contains only a DMARC policy.
 const ZONE: &[u8] = b"\x06strict\x07example\0";
-const POLICY: &[u8] = b"v=DMARC1; p=reject";
+const DMARC_POLICY: &[u8] = b"v=DMARC1; p=reject";
 /// Size of the DNS header in bytes (RFC 1035 section 4.1.1).
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 /// The address of the mock name server, which starts on first use.
 pub static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| {
@@ -27,20 +27,25 @@ pub static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| {
 /// Builds the response to a query. Names outside the zone get SERVFAIL, so mail to them stays
 /// queued.
 fn answer(query: &[u8]) -> Option<Vec<u8>> {
-    let end = HEADER + query.get(HEADER..)?.iter().position(|byte| *byte == 0)? + 1;
-    let name = query[HEADER..end].to_ascii_lowercase();
+    let end = HEADER_BYTES
+        + query
+            .get(HEADER_BYTES..)?
+            .iter()
+            .position(|byte| *byte == 0)?
+        + 1;
+    let name = query[HEADER_BYTES..end].to_ascii_lowercase();
     let (code, records) = match name.strip_suffix(ZONE) {
         Some(b"\x06_dmarc") => (0, 1),
         Some(_) => (3, 0),
         None => (2, 0),
     };
     let mut answer = query.get(..end + 4)?.to_vec();
-    answer[2..HEADER].copy_from_slice(&[0x81, 0x80 | code, 0, 1, 0, records, 0, 0, 0, 0]);
+    answer[2..HEADER_BYTES].copy_from_slice(&[0x81, 0x80 | code, 0, 1, 0, records, 0, 0, 0, 0]);
     if records == 1 {
         // Pointer to the question's name, type TXT, class IN, a TTL of 60 s, then one string.
-        let length = POLICY.len() as u8;
+        let length = DMARC_POLICY.len() as u8;
         answer.extend([0xc0, 12, 0, 16, 0, 1, 0, 0, 0, 60, 0, length + 1, length]);
-        answer.extend(POLICY);
+        answer.extend(DMARC_POLICY);
     }
     Some(answer)
 }

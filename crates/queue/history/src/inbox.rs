@@ -12,19 +12,20 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::format::export::Import;
 use crate::format::row::Row;
-use crate::format::run::Run;
+use crate::format::run::EventRun;
 use crate::format::segment::Segment;
 
 /// Buffer size in bytes beyond which appends are dropped. This holds over 100,000 events, or
 /// seconds of a disk stall at full load.
 pub const BUFFER_BYTES_MAX: usize = 32 << 20;
-/// How long appends are collected before they are written, so that the thread wakes seldom.
+/// How long appended events are batched before they are written, so that the writer thread wakes up
+/// rarely.
 const LINGER: Duration = Duration::from_millis(50);
-/// Waiting jobs beyond which those with a reply fail at once. They only pile up while the disk
-/// hangs.
+/// Maximum pending jobs. Beyond this, jobs that expect a reply fail immediately. Jobs pile up only
+/// while the disk hangs.
 const JOBS_MAX: usize = 256;
 
-/// Work other than appends.
+/// A request to the history store's writer thread, other than appending events.
 pub enum Job {
     /// Replies when earlier appends are visible.
     CatchUp(Sender<()>),
@@ -41,7 +42,7 @@ pub enum Job {
 /// The work handled in one iteration of the store's thread.
 #[derive(Default)]
 pub struct Batch {
-    pub runs: BTreeMap<u32, Vec<Run>>,
+    pub runs: BTreeMap<u32, Vec<EventRun>>,
     pub jobs: Vec<Job>,
     bytes: usize,
 }
@@ -49,7 +50,7 @@ pub struct Batch {
 #[derive(Default)]
 struct InboxState {
     batch: Batch,
-    /// The thread has taken a batch and not finished it.
+    /// Whether the writer thread is still processing a batch that it has taken.
     busy: bool,
     lost: u64,
 }
@@ -86,7 +87,7 @@ impl Inbox {
             let earlier = runs
                 .pop_if(|run| run.is_position())
                 .map_or(0, |run| run.span.last);
-            runs.push(Run::position(last.max(earlier)));
+            runs.push(EventRun::position(last.max(earlier)));
             return;
         }
         let stored =
@@ -97,9 +98,9 @@ impl Inbox {
                 batch.bytes -= run.memory_bytes();
                 run.extend(last, rows);
             }
-            None => runs.push(Run::new(first, last, rows)),
+            None => runs.push(EventRun::new(first, last, rows)),
         }
-        batch.bytes += runs.last().map_or(0, Run::memory_bytes);
+        batch.bytes += runs.last().map_or(0, EventRun::memory_bytes);
     }
 
     pub fn submit(&self, job: Job) {
@@ -130,7 +131,7 @@ impl Inbox {
         }
     }
 
-    /// Waits for work. The batch is empty after the timeout.
+    /// Waits for pending events or jobs and takes them all. Returns an empty batch on timeout.
     pub fn take(&self, timeout: Duration) -> Batch {
         let mut state = self.state();
         self.wake

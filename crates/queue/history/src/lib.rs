@@ -1,10 +1,12 @@
-//! The events of a queue node's shards on disk: search, cursors, reports and retention.
+//! On-disk storage for the mail events of a queue node's shards: search, cursors, reports and
+//! retention.
 //!
 //! [`Store::append`] copies events into a bounded buffer. One thread moves them to each shard's
-//! *tail* in memory and to a *journal* that all shards share, so a sync costs one fsync. A full
-//! tail is written as a *segment*: an immutable file with compressed blocks, a Bloom filter for
-//! each block, and a rollup of exactly its own events. Small segments are merged once. A start
-//! lists the directory and reads the journal; it opens no segment.
+//! *tail* (recent events in memory) and to a *journal* that all shards share, so a sync costs one
+//! fsync. A full tail is written as a *segment*: an immutable file with compressed blocks, a Bloom
+//! filter for each block, and a rollup (aggregated counts) of exactly its own events. Small
+//! segments are merged once. Startup lists the directory and reads the journal, but opens no
+//! segment.
 //!
 //! Segments and tails cover disjoint ranges of Raft indexes, so nothing is counted twice. A *gap*
 //! is a range that nothing covers. Recording a loss therefore needs no write, and a gap is filled
@@ -12,11 +14,11 @@
 //!
 //! # Why not fjall
 //!
-//! An event may cost about 2 µs of CPU and 80 octets. These figures are for synthetic events in 16
-//! shards with 100,000 domains, on two busy cores of an AMD EPYC. fjall 3.1 had batched writes, 16
-//! MiB memtables, LZ4 and 64 KiB blocks of events.
+//! The budget per event is about 2 µs of CPU and 80 bytes. These figures are for synthetic events
+//! in 16 shards with 100,000 domains, on two busy cores of an AMD EPYC. fjall 3.1 had batched
+//! writes, 16 MiB memtables, LZ4 and 64 KiB blocks of events.
 //!
-//! | store | events | µs of CPU each | octets each |
+//! | store | events | µs of CPU each | bytes each |
 //! |---|---|---|---|
 //! | fjall, events only | 1 million | 9.9 | 90, plus its journal |
 //! | fjall with four indexes, without rollups | 1 million | 25.7 | 121, plus its journal |

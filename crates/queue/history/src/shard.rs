@@ -6,29 +6,33 @@ use std::sync::Arc;
 use events::{Detail, Event, EventId, Kind};
 use util::clock::unix_ms;
 
-use crate::format::export::Floor;
-use crate::format::run::Run;
+use crate::format::export::RetentionFloor;
+use crate::format::run::EventRun;
 use crate::format::segment::Segment;
 use crate::format::span::Span;
 
-/// Maximum gap causes remembered per shard. They are held only in memory, and are also logged.
-const CAUSES_MAX: usize = 64;
+/// Maximum number of reasons for missing events (gaps) remembered per shard. They are held only in
+/// memory, and are also logged.
+const GAP_CAUSES_MAX: usize = 64;
 
 /// The event history of one shard. Queries use an immutable copy.
 #[derive(Clone, Default)]
-pub struct Shard {
+pub struct ShardHistory {
     pub number: u32,
-    pub floor: Floor,
-    /// Above the floor, in order, without overlap.
+    pub floor: RetentionFloor,
+    /// The segment files with events newer than the retention boundary `floor`, in log order and
+    /// without overlap.
     pub segments: Vec<Arc<Segment>>,
-    /// Consecutive entries above the segments, up to `last`.
-    pub tail: Vec<Arc<Run>>,
-    /// The last entry that was appended or lost.
+    /// Recent events held in memory. They cover consecutive Raft log entries after the segment
+    /// files, up to `last`.
+    pub tail: Vec<Arc<EventRun>>,
+    /// Index of the last Raft log entry whose events were appended or lost.
     pub last: u64,
     causes: Vec<(RangeInclusive<u64>, &'static str)>,
 }
 
-/// Entries whose events are missing, and the times of the events around them.
+/// A range of Raft log entries whose events are missing, with the times of the stored events before
+/// and after it.
 #[derive(Clone, Copy)]
 pub struct Gap {
     pub first: u64,
@@ -43,9 +47,9 @@ impl Gap {
         self.first..=self.last
     }
 
-    pub fn event(&self, shard: &Shard) -> Event {
+    pub fn event(&self, shard: &ShardHistory) -> Event {
         Event {
-            id: shard.after(self.last),
+            id: shard.cursor_after(self.last),
             time_ms: self.until_ms,
             kind: Kind::Gap,
             detail: Detail::Gap(events::Gap {
@@ -58,7 +62,7 @@ impl Gap {
     }
 }
 
-impl Shard {
+impl ShardHistory {
     pub fn new(number: u32) -> Self {
         Self {
             number,
@@ -66,8 +70,8 @@ impl Shard {
         }
     }
 
-    /// The cursor after all events of an entry.
-    pub fn after(&self, index: u64) -> EventId {
+    /// Returns the cursor positioned after all events of the Raft log entry at `index`.
+    pub fn cursor_after(&self, index: u64) -> EventId {
         EventId {
             shard: self.number,
             index,
@@ -90,7 +94,7 @@ impl Shard {
             .chain(self.tail_span())
     }
 
-    pub fn push(&mut self, mut run: Run) {
+    pub fn push(&mut self, mut run: EventRun) {
         self.last = run.span.last;
         match self.tail.last_mut() {
             _ if run.is_position() => {}
@@ -108,8 +112,8 @@ impl Shard {
         }
     }
 
-    /// Retires the segments `old` and adds `new`. The caller holds `old`, so no file is deleted
-    /// under a lock.
+    /// Marks the segment files `old` for deletion and adds `new`. The caller keeps references to
+    /// `old`, so no file is deleted while a lock is held.
     pub fn replace(&mut self, old: &[Arc<Segment>], new: impl IntoIterator<Item = Segment>) {
         old.iter().for_each(|segment| segment.retire());
         self.segments
@@ -118,15 +122,16 @@ impl Shard {
         self.segments.sort_by_key(|segment| segment.span.first);
     }
 
-    /// Remembers the cause of gaps that end within these entries.
+    /// Records `cause` as the reason for any range of missing events that ends within these Raft
+    /// log entries.
     pub fn record_gap_cause(&mut self, entries: RangeInclusive<u64>, cause: &'static str) {
         self.causes.insert(0, (entries, cause));
-        self.causes.truncate(CAUSES_MAX);
+        self.causes.truncate(GAP_CAUSES_MAX);
     }
 
     /// Returns the range removed by retention, if any.
     pub fn expired(&self) -> Option<Gap> {
-        let Floor { index, until_ms } = self.floor;
+        let RetentionFloor { index, until_ms } = self.floor;
         (index > 0).then_some(Gap {
             first: 1,
             last: index,
@@ -136,11 +141,12 @@ impl Shard {
         })
     }
 
-    /// The gaps above the floor, in order.
+    /// Returns the ranges of log entries whose events are missing, in order, excluding those
+    /// removed by retention.
     pub fn gaps(&self) -> Vec<Gap> {
         let mut gaps: Vec<Gap> = Vec::new();
         let (mut covered, mut since_ms, mut dated) = (self.floor.index, self.floor.until_ms, 0);
-        for span in self.spans().chain([Run::position(self.last).span]) {
+        for span in self.spans().chain([EventRun::position(self.last).span]) {
             let last = span.first - 1;
             if last > covered {
                 let known = self

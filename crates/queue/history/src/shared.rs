@@ -1,4 +1,5 @@
-//! The state that callers and the store's thread share. No lock is held while the disk is used.
+//! The state shared between callers of the history store and its writer thread. No lock is held
+//! during disk I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::format::rollup::{DAY_MS, HOUR_MS};
 use crate::inbox::Inbox;
-use crate::shard::Shard;
+use crate::shard::ShardHistory;
 use crate::types::{Retention, Statistics};
 
 type Listener = Box<dyn Fn(u32) + Send>;
@@ -16,39 +17,39 @@ type Listener = Box<dyn Fn(u32) + Send>;
 pub struct Shared {
     pub inbox: Inbox,
     /// History of each shard. Modified only by the store's thread.
-    pub shards: Mutex<BTreeMap<u32, Arc<Shard>>>,
+    pub shards: Mutex<BTreeMap<u32, Arc<ShardHistory>>>,
     pub retention: Mutex<Retention>,
     /// If set, retention uses this time instead of the wall clock.
     pub retention_time_ms: Mutex<Option<u64>>,
     pub listeners: Mutex<Vec<Listener>>,
-    /// The counters, and in `octets` the size of the journal.
+    /// The event counters. The `disk_bytes` field here holds only the journal's size.
     pub counters: Mutex<Statistics>,
 }
 
 impl Shared {
-    pub fn shard(&self, number: u32) -> Arc<Shard> {
+    pub fn shard(&self, number: u32) -> Arc<ShardHistory> {
         self.shards
             .lock()
             .get(&number)
             .cloned()
-            .unwrap_or_else(|| Arc::new(Shard::new(number)))
+            .unwrap_or_else(|| Arc::new(ShardHistory::new(number)))
     }
 
-    pub fn all(&self) -> Vec<Arc<Shard>> {
+    pub fn all(&self) -> Vec<Arc<ShardHistory>> {
         self.shards.lock().values().cloned().collect()
     }
 
-    pub fn update(&self, number: u32, change: impl FnOnce(&mut Shard)) {
+    pub fn update(&self, number: u32, change: impl FnOnce(&mut ShardHistory)) {
         let mut shards = self.shards.lock();
         change(Arc::make_mut(
             shards
                 .entry(number)
-                .or_insert_with(|| Arc::new(Shard::new(number))),
+                .or_insert_with(|| Arc::new(ShardHistory::new(number))),
         ));
     }
 
-    /// The full hour before which events have expired. Searches and reports skip them even while
-    /// their segment exists.
+    /// Returns the time, rounded down to the hour, before which events have expired. Searches and
+    /// reports skip such events even while their segment file exists.
     pub fn cutoff_ms(&self) -> u64 {
         let kept_ms = u64::from(self.retention.lock().days) * DAY_MS;
         let time_ms = self

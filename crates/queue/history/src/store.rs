@@ -11,7 +11,7 @@ use events::{Dimension, DomainPartition, Event, EventId, Filter, ReportQuery, Ta
 
 use crate::inbox::Job;
 use crate::query::{self, QueryError};
-use crate::shard::Shard;
+use crate::shard::ShardHistory;
 use crate::shared::Shared;
 use crate::types::{Error, Export, Page, REPORT_ROWS_MAX, Retention, Statistics};
 use crate::writer::Writer;
@@ -19,15 +19,15 @@ use crate::writer::Writer;
 /// How long a query waits for earlier appends to become visible. After that it answers without
 /// them.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a caller waits for an import or a repair. Only a hanging disk takes that long.
+/// How long a caller waits for an import or a file repair. Only a hung disk takes that long.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum files repaired per query, so that it terminates on a disk that corrupts every write.
 const REPAIRS_MAX: usize = 256;
 
-/// The history of all shards of one node. Dropping the last clone syncs it.
+/// The mail event history of all shards on one node. Dropping the last clone syncs it to disk.
 ///
-/// Methods that return a `Result` use the disk, so async callers run them on a blocking thread.
-/// They see all earlier appends. A shard that the store does not know is an empty one.
+/// Methods that return a `Result` use the disk, so async callers must run them on a blocking
+/// thread. They see all earlier appends. An unknown shard is treated as empty.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -60,11 +60,12 @@ impl Store {
         })
     }
 
-    /// Records the events of these log entries, given in order of id. It never waits for the disk.
+    /// Records the events of the Raft log entries in `entries`. `events` must be sorted by ID.
+    /// Never waits for the disk.
     ///
-    /// Pass every entry from index 1 on, including those without events: skipped entries become a
-    /// gap, and so do those for which the buffer has no room. Entries that were passed before are
-    /// ignored.
+    /// Pass every entry from index 1 on, including those without events. Skipped entries are
+    /// recorded as missing (a gap), and so are those that do not fit in the buffer. Entries that
+    /// were already passed are ignored.
     pub fn append(&self, shard: u32, entries: RangeInclusive<u64>, events: Vec<Event>) {
         self.shared.inbox.append(shard, entries, &events);
     }
@@ -75,7 +76,7 @@ impl Store {
         self.submit_and_wait(Job::Sync, timeout).unwrap_or(false)
     }
 
-    /// Sets the limits, without waiting for them to take effect.
+    /// Sets the age and size limits of the history, without waiting for them to take effect.
     pub fn set_retention(&self, retention: Retention) {
         if std::mem::replace(&mut *self.shared.retention.lock(), retention) != retention {
             self.shared.inbox.submit(Job::Maintain);
@@ -88,8 +89,8 @@ impl Store {
         *self.shared.retention_time_ms.lock() = Some(time_ms);
     }
 
-    /// Records that the log continues after `index`, as it does after a snapshot. Missing entries
-    /// up to there become a gap immediately.
+    /// Records that the Raft log resumes after `index`, as it does after a snapshot is installed.
+    /// Entries up to `index` that were never appended are immediately recorded as missing.
     pub fn skip_to(&self, shard: u32, index: u64) {
         self.shared.inbox.submit(Job::Skip(shard, index));
     }
@@ -105,18 +106,19 @@ impl Store {
         self.shared.listeners.lock().push(Box::new(listener));
     }
 
-    /// The shards that have a history here.
+    /// Returns the numbers of the shards that have history in this store.
     pub fn shards(&self) -> Vec<u32> {
         self.shared.shards.lock().keys().copied().collect()
     }
 
-    /// The last entry that the store's thread has processed; 0 if there is none.
+    /// Returns the index of the shard's last Raft log entry that the store has processed, or 0 if
+    /// there is none.
     pub fn last_index(&self, shard: u32) -> u64 {
         self.shared.shard(shard).last
     }
 
-    /// The entries whose events are missing, oldest first. What retention removed is not among
-    /// them.
+    /// Returns the ranges of Raft log entries whose events are missing, oldest first. Ranges
+    /// removed by retention are not included.
     pub fn gaps(&self, shard: u32) -> Vec<RangeInclusive<u64>> {
         self.shared
             .shard(shard)
@@ -131,20 +133,23 @@ impl Store {
         self.shared.statistics()
     }
 
-    /// Up to `limit` events that follow the cursor in its shard. A cursor behind retention gets a
-    /// gap first. A gap's id has the last missing index and the number `u32::MAX`.
+    /// Returns up to `limit` events after the cursor `after`, from that cursor's shard. If events
+    /// after the cursor have expired, a gap marker comes first. A gap marker's ID has the last
+    /// missing log index and the number `u32::MAX`.
     pub fn read(&self, after: EventId, filter: &Filter, limit: usize) -> Result<Page, Error> {
         self.query(&[after.shard], |shards| {
             query::read(&shards[0], after, filter, limit)
         })
     }
 
-    /// The cursor before the first event or gap at or after that time. `u64::MAX` gives the end.
+    /// Returns the cursor before the first event or gap marker at or after `time_ms`. Pass
+    /// `u64::MAX` to seek to the end.
     pub fn seek(&self, shard: u32, time_ms: u64) -> Result<EventId, Error> {
         self.query(&[shard], |shards| query::seek(&shards[0], time_ms))
     }
 
-    /// The newest `limit` events and gaps that match, oldest first.
+    /// Returns the newest `limit` matching events, oldest first, including gap markers for missing
+    /// history.
     pub fn find(&self, shards: &[u32], filter: &Filter, limit: usize) -> Result<Vec<Event>, Error> {
         let filter = Filter {
             since_ms: filter.since_ms.max(self.shared.cutoff_ms()),
@@ -153,11 +158,11 @@ impl Store {
         self.query(shards, |shards| query::find(shards, &filter, limit))
     }
 
-    /// An exact report. With `top` and by domain, it may be chosen from more than
-    /// [`REPORT_ROWS_MAX`] rows.
+    /// Computes an exact report of event counts. A query for the `top` rows by domain works even if
+    /// there are more than [`REPORT_ROWS_MAX`] rows to choose from.
     pub fn report(&self, shards: &[u32], query: &ReportQuery) -> Result<Table, Error> {
-        let can_split =
-            query.by.contains(&Dimension::Domain) && (1..=REPORT_ROWS_MAX).contains(&query.top);
+        let can_split = query.group_by.contains(&Dimension::Domain)
+            && (1..=REPORT_ROWS_MAX).contains(&query.top);
         let mut table = Table::default();
         let mut parts = vec![DomainPartition::default()];
         while let Some(part) = parts.pop() {
@@ -173,8 +178,8 @@ impl Store {
         Ok(table)
     }
 
-    /// The report on one part of the recipient domains, for a caller that merges the reports of
-    /// several nodes.
+    /// Computes the report for one hash partition of the recipient domains, for a caller that
+    /// merges reports from several nodes.
     pub fn report_part(
         &self,
         shards: &[u32],
@@ -193,8 +198,8 @@ impl Store {
         self.query(&[shard], |shards| query::export(&shards[0], &entries))
     }
 
-    /// Fills gaps with a peer's export, durably, and ignores the rest of it. Returns the number of
-    /// entries that are no longer missing.
+    /// Durably fills ranges of missing events from another replica's export, ignoring events that
+    /// are already stored. Returns the number of Raft log entries that are no longer missing.
     pub fn import(&self, shard: u32, bytes: &[u8]) -> Result<u64, Error> {
         let import = crate::format::export::decode(shard, bytes).ok_or(Error::InvalidExport)?;
         Ok(self.submit_and_wait(|reply| Job::Import(shard, import, reply), JOB_TIMEOUT)??)
@@ -217,7 +222,7 @@ impl Store {
     fn query<T>(
         &self,
         shards: &[u32],
-        run: impl Fn(&[Arc<Shard>]) -> Result<T, QueryError>,
+        run: impl Fn(&[Arc<ShardHistory>]) -> Result<T, QueryError>,
     ) -> Result<T, Error> {
         self.shared.inbox.catch_up(CATCH_UP_TIMEOUT);
         let shards: std::collections::BTreeSet<u32> = shards.iter().copied().collect();

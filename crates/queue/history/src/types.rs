@@ -1,4 +1,4 @@
-//! The values that callers give to the store and get from it.
+//! Public argument, result and error types of the history store.
 
 use std::io;
 
@@ -7,7 +7,8 @@ use events::{Event, EventId};
 /// Maximum rows a report holds in memory, at about 700 bytes each.
 pub const REPORT_ROWS_MAX: usize = 200_000;
 
-/// How much history is kept. The oldest events go when either limit is reached.
+/// Limits on how much event history is kept. The oldest events are deleted when either limit is
+/// reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
     /// Maximum age in days. 0 disables the history and deletes it.
@@ -29,7 +30,7 @@ impl Default for Retention {
 /// Consecutive events of one shard.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Page {
-    /// The events and gaps that match, in order of id.
+    /// The matching events and markers for missing events (gaps), in ID order.
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
     pub next: EventId,
@@ -37,10 +38,11 @@ pub struct Page {
     pub at_end: bool,
 }
 
-/// A piece of one replica's history, for another replica.
+/// A chunk of one replica's event history, encoded for transfer to another replica.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Export {
-    /// The argument for `Store::import`; empty if this replica has nothing of the range.
+    /// The encoded events, to be passed to `Store::import`. Empty if this replica has no events in
+    /// the requested range.
     pub bytes: Vec<u8>,
     /// The index at which to continue, if more of the range is available.
     pub next_index: Option<u64>,
@@ -53,9 +55,9 @@ pub struct Statistics {
     pub events: u64,
     /// Bytes on disk.
     pub disk_bytes: u64,
-    /// Time of the oldest event; 0 without events.
+    /// Time of the oldest event in Unix milliseconds, or 0 if there are no events.
     pub oldest_ms: u64,
-    /// Number of unfilled gaps.
+    /// Number of log ranges whose events are still missing.
     pub gaps: u64,
     /// Counter of appended events, without replayed ones.
     pub appended: u64,

@@ -32,16 +32,16 @@ impl DeliveryAvailability {
         self.since.filter(|_| !absent)
     }
 
-    /// Returns when delivery became possible, if that left the message less than `least_ms` before
-    /// its expiry.
+    /// Returns the time at which delivery nodes became available, if the message was queued before
+    /// then and had less than `min_remaining_ms` left until its expiry.
     pub(super) fn overdue(
         &self,
         message: &Message,
-        least_ms: u64,
+        min_remaining_ms: u64,
         now: Timestamp,
     ) -> Option<Timestamp> {
         let since = self.since(now).unwrap_or(now);
-        let overdue = message.appended < since && message.expires < since.plus(least_ms);
+        let overdue = message.appended < since && message.expires < since.plus(min_remaining_ms);
         overdue.then_some(since)
     }
 }

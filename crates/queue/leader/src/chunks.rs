@@ -23,7 +23,7 @@ pub struct Chunk {
     pub seq: u32,
     /// The chunk's bytes.
     pub data: Bytes,
-    /// The request to answer.
+    /// The append request to respond to once the chunk is stored.
     pub request: RequestId,
 }
 
@@ -40,11 +40,11 @@ impl ChunkQueue {
     /// Queues a chunk.
     pub fn push(&mut self, chunk: Chunk) {
         let message = chunk.message;
-        let of_upload = self.waiting.entry(message).or_default();
-        if of_upload.is_empty() {
+        let upload_chunks = self.waiting.entry(message).or_default();
+        if upload_chunks.is_empty() {
             self.ring.push_back(message);
         }
-        of_upload.push_back(chunk);
+        upload_chunks.push_back(chunk);
     }
 
     /// Returns the next chunk that may be proposed. It counts as in flight until
@@ -59,9 +59,9 @@ impl ChunkQueue {
             return None;
         }
         let message = self.ring.pop_front()?;
-        let of_upload = self.waiting.get_mut(&message)?;
-        let chunk = of_upload.pop_front()?;
-        if of_upload.is_empty() {
+        let upload_chunks = self.waiting.get_mut(&message)?;
+        let chunk = upload_chunks.pop_front()?;
+        if upload_chunks.is_empty() {
             self.waiting.remove(&message);
         } else {
             self.ring.push_back(message);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn four_in_flight_and_every_upload_has_its_turn() {
+    fn chunks_are_round_robin_with_four_in_flight() {
         let mut chunks = ChunkQueue::default();
         for seq in 0..6 {
             chunks.push(chunk(1, seq));

@@ -1,13 +1,13 @@
 //! Cluster time, and its offset from the wall clock.
 //!
-//! Due times and expiries are in cluster time. A leader writes it into each entry, and it never
-//! goes back. Within a term it follows the leader's monotonic clock, plus the time that the machine
-//! slept. Between terms it advances by the gap that the wall clock shows, unless that exceeds
+//! Due times and expiries are in cluster time. A leader writes it into each log entry, and it never
+//! goes backwards. Within a Raft term it follows the leader's monotonic clock, plus any time the
+//! machine was suspended. Between terms it advances by the elapsed wall time, unless that exceeds
 //! [`GAP_MAX_MS`]: a long outage and a wrong clock look the same, and expiry cannot be undone.
 //!
-//! Cluster time can therefore lag or lead the wall clock for good. Message ids and all times that
-//! clients send or see are in wall time, and [`ClockOffset`] converts them. Wall time is what a
-//! majority of the voters' clocks say, so one wrong clock changes nothing.
+//! Cluster time can therefore permanently lag or lead the wall clock. Message IDs and all times
+//! that clients send or see are in wall time, and [`ClockOffset`] converts them. Wall time is taken
+//! from a majority of the Raft voters' clocks, so one wrong clock has no effect.
 
 use std::time::{Duration, Instant};
 
@@ -16,19 +16,22 @@ use queue::{Rows, Timestamp};
 
 use crate::planted::{Mutation as Bug, planted};
 
-/// Clocks that differ by no more than this agree.
+/// Maximum difference between two wall clocks that are still considered to agree.
 pub const WALL_TOLERANCE: Duration = Duration::from_secs(60);
 
 pub(super) const TOLERANCE_MS: u64 = WALL_TOLERANCE.as_millis() as u64;
 
-/// The longest gap between two terms that counts as elapsed time. It covers a machine that is off
-/// overnight, and is small beside the default lifetimes of mail and suppressions.
+/// The longest time between two Raft leader terms, in milliseconds, that is counted as elapsed
+/// cluster time. It covers a machine that is off overnight, and is small compared with the default
+/// lifetimes of mail and suppressions.
 const GAP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A shorter sleep is noise from reading two clocks one after the other.
-const SLEEP_MIN_MS: u64 = 1_000;
+/// Minimum machine suspend time that is counted, in milliseconds. Smaller values are noise from
+/// reading two clocks one after the other.
+const SUSPEND_MIN_MS: u64 = 1_000;
 
-/// The record that keeps a nonzero offset, so that the next leader can measure the gap.
+/// Key of the replicated record that stores a nonzero offset between cluster time and wall time, so
+/// that the next leader can measure the time between terms.
 pub(super) const OFFSET_KEY: Bytes = Bytes::from_static(b"clock/offset");
 
 /// Cluster time minus wall time, in milliseconds. It is 0 unless a clock has jumped.
@@ -43,7 +46,7 @@ impl ClockOffset {
         ClockOffset(time_ms.wrapping_sub(wall_ms) as i64)
     }
 
-    /// The offset that a shard's last leader stored.
+    /// Reads the offset that the shard's previous leader stored, or 0 if there is none.
     pub fn stored(rows: &mut impl Rows) -> ClockOffset {
         let record = rows.records().get(&OFFSET_KEY);
         let bytes = record.and_then(|record| record.value.first_chunk().copied());
@@ -61,7 +64,8 @@ impl ClockOffset {
     }
 }
 
-/// On the wire 0 means "no time", so it maps to 0 and nothing else does.
+/// Adds the signed offset `by` to a time in milliseconds. On the wire 0 means "no time", so 0 stays
+/// 0 and any other result is at least 1.
 fn shift(ms: u64, by: i64) -> u64 {
     if ms == 0 {
         return 0;
@@ -84,7 +88,7 @@ pub(super) struct ClusterClock {
     highest: u64,
     pub(super) offset: ClockOffset,
     /// The machine's total suspend time already included in `base`, in ms.
-    add_suspend_time: Option<u64>,
+    counted_suspend_ms: Option<u64>,
     /// The known clocks disagree and there is no majority, so `offset` may be wrong.
     pub(super) is_disputed: bool,
     /// Whether this node's wall clock disagrees with the majority. `None` before the first check.
@@ -94,8 +98,9 @@ pub(super) struct ClusterClock {
 
 impl ClusterClock {
     /// Creates a new leader's clock. It shows wall time until [`ClusterClock::resume`].
-    pub(super) fn elected(own_ms: u64, others: &[u64], now: Instant) -> Self {
-        // Of two clocks the earlier one is safer, because the later one could expire mail.
+    pub(super) fn new(own_ms: u64, others: &[u64], now: Instant) -> Self {
+        // If there are two median clocks, use the earlier one, because the later one could expire
+        // mail too soon.
         let (median, upper) = medians(own_ms, others);
         let agrees = own_ms.abs_diff(median) <= TOLERANCE_MS;
         let base = if agrees { own_ms } else { median };
@@ -104,14 +109,15 @@ impl ClusterClock {
             since: now,
             highest: base,
             offset: ClockOffset(0),
-            add_suspend_time: None,
+            counted_suspend_ms: None,
             is_disputed: upper - median > TOLERANCE_MS,
             outvoted: None,
             next_check: now,
         }
     }
 
-    /// Continues after the last entry of the previous terms, which has the time `previous`.
+    /// Resumes cluster time from `previous`, the time of the last log entry of earlier terms.
+    /// `stored` is the clock offset saved by the previous leader.
     pub(super) fn resume(&mut self, previous: Timestamp, stored: ClockOffset, now: Instant) {
         let wall_ms = self.wall_ms(now);
         let is_new = previous.0 == 0;
@@ -126,7 +132,8 @@ impl ClusterClock {
         let time = credible.unwrap_or(previous.0).max(previous.0);
         (self.base, self.highest, self.since) = (time, time, now);
         let offset = ClockOffset::between(time, wall_ms);
-        // Otherwise the small differences between the leaders' clocks would add up.
+        // Keep the stored offset if the new one is within tolerance. Otherwise small differences
+        // between successive leaders' clocks would accumulate.
         let is_unchanged = offset.0 != 0 && offset.0.abs_diff(stored.0) <= TOLERANCE_MS;
         self.offset = if is_unchanged { stored } else { offset };
     }
@@ -145,17 +152,17 @@ impl ClusterClock {
 
     /// Advances the clock by any new suspend time. `total_ms` is the machine's total suspend time
     /// since boot.
-    pub(super) fn slept(&mut self, total_ms: u64) {
-        let before = *self.add_suspend_time.get_or_insert(total_ms);
+    pub(super) fn record_suspend_time(&mut self, total_ms: u64) {
+        let before = *self.counted_suspend_ms.get_or_insert(total_ms);
         let more = total_ms.saturating_sub(before);
-        if more >= SLEEP_MIN_MS {
+        if more >= SUSPEND_MIN_MS {
             self.base = self.base.saturating_add(more);
-            self.add_suspend_time = Some(total_ms);
+            self.counted_suspend_ms = Some(total_ms);
         }
     }
 
     /// Changes the offset if most of the voters' clocks have moved. Cluster time is unaffected.
-    pub(super) fn follow(&mut self, own_ms: u64, others: &[u64], now: Instant) {
+    pub(super) fn update_offset(&mut self, own_ms: u64, others: &[u64], now: Instant) {
         let (lower, upper) = medians(own_ms, others);
         self.is_disputed = upper - lower > TOLERANCE_MS;
         let wall_ms = self.wall_ms(now);
@@ -176,26 +183,89 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
     const MONTH: u64 = 720 * HOUR;
-    const T: u64 = 1_760_000_000_000;
+    const START_MS: u64 = 1_760_000_000_000;
     const LAG: i64 = -(MONTH as i64);
 
     #[test]
-    fn only_a_credible_gap_counts() {
+    fn only_plausible_time_between_terms_is_counted() {
         let now = Instant::now();
         for (what, previous, stored, wall, time, offset) in [
-            ("a new shard", 0, 0, T, T, 0),
-            ("a night", T, 0, T + 14 * HOUR, T + 14 * HOUR, 0),
-            ("a clock that is slightly late", T, 0, T - 900, T, 0),
-            ("a jump forward", T, 0, T + MONTH, T, LAG),
-            ("a night after it", T, LAG, T + MONTH + HOUR, T + HOUR, LAG),
-            ("a late clock after it", T, LAG, T + MONTH - 900, T, LAG),
-            ("a second jump", T, LAG, T + 2 * MONTH, T, 2 * LAG),
-            ("its correction", T, LAG, T + HOUR, T + HOUR, 0),
-            ("a jump back", T, 0, T - MONTH, T, -LAG),
-            ("an hour later", T, -LAG, T - MONTH + HOUR, T + HOUR, -LAG),
-            ("its correction", T, -LAG, T + HOUR, T + HOUR, 0),
+            ("a new shard", 0, 0, START_MS, START_MS, 0),
+            (
+                "a night",
+                START_MS,
+                0,
+                START_MS + 14 * HOUR,
+                START_MS + 14 * HOUR,
+                0,
+            ),
+            (
+                "a clock that is slightly late",
+                START_MS,
+                0,
+                START_MS - 900,
+                START_MS,
+                0,
+            ),
+            (
+                "a jump forward",
+                START_MS,
+                0,
+                START_MS + MONTH,
+                START_MS,
+                LAG,
+            ),
+            (
+                "a night after it",
+                START_MS,
+                LAG,
+                START_MS + MONTH + HOUR,
+                START_MS + HOUR,
+                LAG,
+            ),
+            (
+                "a late clock after it",
+                START_MS,
+                LAG,
+                START_MS + MONTH - 900,
+                START_MS,
+                LAG,
+            ),
+            (
+                "a second jump",
+                START_MS,
+                LAG,
+                START_MS + 2 * MONTH,
+                START_MS,
+                2 * LAG,
+            ),
+            (
+                "its correction",
+                START_MS,
+                LAG,
+                START_MS + HOUR,
+                START_MS + HOUR,
+                0,
+            ),
+            ("a jump back", START_MS, 0, START_MS - MONTH, START_MS, -LAG),
+            (
+                "an hour later",
+                START_MS,
+                -LAG,
+                START_MS - MONTH + HOUR,
+                START_MS + HOUR,
+                -LAG,
+            ),
+            (
+                "its correction",
+                START_MS,
+                -LAG,
+                START_MS + HOUR,
+                START_MS + HOUR,
+                0,
+            ),
         ] {
-            let mut clock = ClusterClock::elected(wall, &[], now);
+            let mut clock = ClusterClock::new(wall, &[], now);
             clock.resume(Timestamp(previous), ClockOffset(stored), now);
             let found = (clock.now(now).0, clock.offset.0);
             assert_eq!(found, (time, offset), "{what}");
@@ -205,20 +275,20 @@ mod tests {
     #[test]
     fn time_follows_the_monotonic_clock_and_never_goes_back() {
         let start = Instant::now();
-        let mut clock = ClusterClock::elected(T, &[T + 50], start);
+        let mut clock = ClusterClock::new(START_MS, &[START_MS + 50], start);
         let later = start + Duration::from_secs(3);
-        assert_eq!(clock.now(later), Timestamp(T + 3_000));
-        assert_eq!(clock.now(start), Timestamp(T + 3_000));
+        assert_eq!(clock.now(later), Timestamp(START_MS + 3_000));
+        assert_eq!(clock.now(start), Timestamp(START_MS + 3_000));
     }
 
     #[test]
     fn one_wrong_clock_is_outvoted() {
         let now = Instant::now();
-        for others in [&[T, T][..], &[T]] {
-            let mut clock = ClusterClock::elected(T + HOUR, others, now);
-            for own_ms in [T + MONTH, T - MONTH] {
-                clock.follow(own_ms, others, now);
-                assert_eq!((clock.now(now).0, clock.wall_ms(now)), (T, T));
+        for others in [&[START_MS, START_MS][..], &[START_MS]] {
+            let mut clock = ClusterClock::new(START_MS + HOUR, others, now);
+            for own_ms in [START_MS + MONTH, START_MS - MONTH] {
+                clock.update_offset(own_ms, others, now);
+                assert_eq!((clock.now(now).0, clock.wall_ms(now)), (START_MS, START_MS));
             }
         }
     }
@@ -226,25 +296,25 @@ mod tests {
     #[test]
     fn a_jump_of_most_clocks_moves_only_wall_time() {
         let now = Instant::now();
-        let mut clock = ClusterClock::elected(T, &[], now);
-        for wall_ms in [T + MONTH, T - HOUR, T] {
-            clock.follow(T, &[wall_ms, wall_ms], now);
-            assert_eq!((clock.now(now).0, clock.wall_ms(now)), (T, wall_ms));
+        let mut clock = ClusterClock::new(START_MS, &[], now);
+        for wall_ms in [START_MS + MONTH, START_MS - HOUR, START_MS] {
+            clock.update_offset(START_MS, &[wall_ms, wall_ms], now);
+            assert_eq!((clock.now(now).0, clock.wall_ms(now)), (START_MS, wall_ms));
         }
     }
 
     #[test]
     fn sleep_counts_as_elapsed_time() {
         let now = Instant::now();
-        let mut clock = ClusterClock::elected(T, &[], now);
-        clock.slept(5 * HOUR);
-        assert_eq!(clock.now(now), Timestamp(T), "slept before");
-        clock.slept(5 * HOUR + 3);
-        assert_eq!(clock.now(now), Timestamp(T), "noise");
-        clock.slept(13 * HOUR);
-        clock.slept(13 * HOUR + 3);
-        clock.follow(T + 8 * HOUR, &[], now);
-        assert_eq!((clock.now(now).0, clock.offset.0), (T + 8 * HOUR, 0));
+        let mut clock = ClusterClock::new(START_MS, &[], now);
+        clock.record_suspend_time(5 * HOUR);
+        assert_eq!(clock.now(now), Timestamp(START_MS), "slept before");
+        clock.record_suspend_time(5 * HOUR + 3);
+        assert_eq!(clock.now(now), Timestamp(START_MS), "noise");
+        clock.record_suspend_time(13 * HOUR);
+        clock.record_suspend_time(13 * HOUR + 3);
+        clock.update_offset(START_MS + 8 * HOUR, &[], now);
+        assert_eq!((clock.now(now).0, clock.offset.0), (START_MS + 8 * HOUR, 0));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{BodyCache, LeaderOutput, Streams};
+use super::{BodyCache, LeaderOutput, LeaseStreams};
 
 /// Information from outside the shard that a leader needs.
 #[derive(Clone, Copy, Debug)]
@@ -15,14 +15,14 @@ pub struct Environment {
 
 /// The parts of a node's state thread that a leader borrows while handling one event.
 pub struct LeaderContext<'a, R> {
-    /// The shard's rows, as of the last applied entry.
+    /// The shard's state machine tables, as of the last applied Raft log entry.
     pub rows: &'a mut R,
     /// The Lease streams open on this node.
-    pub streams: &'a mut Streams,
+    pub streams: &'a mut LeaseStreams,
     /// Cache of recent message bodies.
     pub bodies: &'a mut BodyCache,
     /// The monotonic clock, read once per event.
     pub now: Instant,
-    /// Collects the leader's output.
+    /// Collects the leader's log proposals, responses and stream events.
     pub out: &'a mut LeaderOutput,
 }

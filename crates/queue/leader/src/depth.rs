@@ -5,7 +5,7 @@ use queue::ShardState;
 
 /// One leader's queue depth gauges. They are reset to zero on drop.
 pub(super) struct DepthGauges {
-    leads: metrics::Gauge,
+    is_leader: metrics::Gauge,
     messages: metrics::Gauge,
     records: metrics::Gauge,
     items: [metrics::Gauge; 3],
@@ -16,7 +16,7 @@ impl DepthGauges {
         let group = group.to_string();
         let items = |state: &'static str| metrics::gauge!("postroad_queue_items", "group" => group.clone(), "state" => state);
         DepthGauges {
-            leads: metrics::gauge!("postroad_group_leader", "group" => group.clone()),
+            is_leader: metrics::gauge!("postroad_group_leader", "group" => group.clone()),
             messages: metrics::gauge!("postroad_queue_messages", "group" => group.clone()),
             records: metrics::gauge!("postroad_queue_records", "group" => group.clone()),
             items: [items("waiting"), items("leased"), items("held")],
@@ -26,11 +26,11 @@ impl DepthGauges {
     /// Updates the gauges, including the leader gauge, which another replica in this process may
     /// have reset.
     pub(super) fn update(&self, shard: &ShardState) {
-        self.leads.set(1.0);
-        self.count(shard);
+        self.is_leader.set(1.0);
+        self.set_counts(shard);
     }
 
-    fn count(&self, shard: &ShardState) {
+    fn set_counts(&self, shard: &ShardState) {
         self.messages.set(shard.messages as f64);
         self.records.set(shard.records as f64);
         let counts = [shard.waiting, shard.leased, shard.held];
@@ -42,7 +42,7 @@ impl DepthGauges {
 
 impl Drop for DepthGauges {
     fn drop(&mut self) {
-        self.leads.set(0.0);
-        self.count(&ShardState::default());
+        self.is_leader.set(0.0);
+        self.set_counts(&ShardState::default());
     }
 }

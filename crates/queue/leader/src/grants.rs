@@ -1,8 +1,9 @@
-//! Credit accounting for lease grants that are proposed but not yet applied.
+//! Flow-control credit accounting for lease grants that are proposed but not yet applied.
 //!
-//! A grant takes credit from a Lease stream when it is decided, long before its entry is applied.
-//! That credit must either be spent (the item is sent, and the node replenishes credit when it
-//! settles) or be refunded to the stream. Leaked credit would leave a node idle forever.
+//! A delivery node gives its Lease stream credit for the items and bytes it can take. A grant
+//! consumes credit when it is decided, long before its log entry is applied. That credit must
+//! either be spent (the item is sent, and the node replenishes credit when it reports the result)
+//! or be refunded to the stream. Leaked credit would leave a node idle forever.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,9 @@ use queue::scheduler::Scheduler;
 
 use crate::StreamId;
 
-/// The items granted by one proposed entry. Travels with the entry's waiter and must be passed to
-/// [`CreditLedger::applied`] or [`CreditLedger::roll_back`].
+/// The queue items for which one proposed log entry has reserved flow-control credit. Kept with the
+/// pending proposal, and must be passed to [`CreditLedger::refund_unspent`] or
+/// [`CreditLedger::roll_back`].
 #[must_use = "the credit of a reservation is spent or given back, never forgotten"]
 #[derive(Debug, Default)]
 pub struct CreditReservation(Vec<ItemId>);
@@ -27,7 +29,7 @@ pub struct CreditLedger {
 
 impl CreditLedger {
     /// Reserves one item and `bytes` of a stream's credit for a proposed grant.
-    pub fn take(
+    pub fn reserve(
         &mut self,
         reserved: &mut CreditReservation,
         item: ItemId,
@@ -38,21 +40,21 @@ impl CreditLedger {
         reserved.0.push(item);
     }
 
-    /// The item was granted: its credit is spent.
-    pub fn granted(&mut self, item: ItemId) {
+    /// Marks the flow-control credit reserved for `item` as spent, because its lease was granted.
+    pub fn mark_spent(&mut self, item: ItemId) {
         self.taken.remove(&item);
     }
 
     /// Refunds the credit of an item that an applied entry did not grant.
-    pub fn skipped(&mut self, item: ItemId) {
+    pub fn refund_item(&mut self, item: ItemId) {
         self.refunds.extend(self.taken.remove(&item));
     }
 
-    /// Refunds whatever an applied entry did not grant, such as an express grant for a duplicate
-    /// message.
-    pub fn applied(&mut self, reserved: CreditReservation) {
+    /// Refunds the credit of all reserved items that an applied log entry did not lease, for
+    /// example because the appended message was a duplicate.
+    pub fn refund_unspent(&mut self, reserved: CreditReservation) {
         for item in reserved.0 {
-            self.skipped(item);
+            self.refund_item(item);
         }
     }
 
@@ -61,17 +63,17 @@ impl CreditLedger {
     pub fn roll_back(&mut self, reserved: CreditReservation, scheduler: &mut Scheduler) {
         for item in reserved.0 {
             scheduler.unpick(item);
-            self.skipped(item);
+            self.refund_item(item);
         }
     }
 
-    /// Takes the pending refunds.
+    /// Takes the pending credit refunds, each as a stream and a byte count.
     pub fn refunds(&mut self) -> Vec<(StreamId, u64)> {
         std::mem::take(&mut self.refunds)
     }
 
     /// Returns all unspent credit for refund at the end of the leader's term.
-    pub fn end(&mut self) -> Vec<(StreamId, u64)> {
+    pub fn drain_unspent(&mut self) -> Vec<(StreamId, u64)> {
         let mut all = self.refunds();
         all.extend(std::mem::take(&mut self.taken).into_values());
         all
@@ -90,27 +92,27 @@ mod tests {
     }
 
     #[test]
-    fn every_credit_is_spent_or_goes_back_once() {
+    fn credit_is_spent_or_refunded_exactly_once() {
         let (mut grants, mut scheduler) = (CreditLedger::default(), Scheduler::default());
         let stream = 7;
         let reserve = |grants: &mut CreditLedger, numbers: &[u32]| {
             let mut reserved = CreditReservation::default();
             for number in numbers {
-                grants.take(&mut reserved, item(*number), stream, 10);
+                grants.reserve(&mut reserved, item(*number), stream, 10);
             }
             reserved
         };
         let applied = reserve(&mut grants, &[0, 1, 2]);
-        grants.granted(item(0));
-        grants.skipped(item(1));
-        grants.applied(applied);
+        grants.mark_spent(item(0));
+        grants.refund_item(item(1));
+        grants.refund_unspent(applied);
         assert_eq!(grants.refunds().len(), 2, "one was granted, two were not");
         let failed = reserve(&mut grants, &[3]);
         grants.roll_back(failed, &mut scheduler);
         assert_eq!(grants.refunds(), [(stream, 10)]);
-        let on_its_way = reserve(&mut grants, &[4]);
-        assert_eq!(grants.end(), [(stream, 10)]);
-        grants.roll_back(on_its_way, &mut scheduler);
-        assert_eq!(grants.end(), [], "nothing goes back twice");
+        let in_flight = reserve(&mut grants, &[4]);
+        assert_eq!(grants.drain_unspent(), [(stream, 10)]);
+        grants.roll_back(in_flight, &mut scheduler);
+        assert_eq!(grants.drain_unspent(), [], "nothing goes back twice");
     }
 }

@@ -9,49 +9,52 @@ use proto::v1;
 use proto::v1::lease_request::What as Request;
 use queue::{ItemId, LaneKey, LeaseSessionId};
 
-use crate::{StreamId, Streams};
+use crate::{LeaseStreams, StreamId};
 
-/// Maximum bytes in the reason for pausing a destination or lane. There may be 100,000 such
-/// reasons.
+/// Maximum bytes in the reason for pausing delivery to a destination, or one tenant's mail to it.
+/// There may be 100,000 such reasons.
 const REASON_BYTES_MAX: usize = 200;
 
-/// Maximum total bytes of a parked lane's destination, class and tenant, to bound memory. Each is
-/// at most as long as a DNS name.
+/// Maximum total bytes of the destination, class and tenant names in a request to pause a lane (one
+/// tenant's mail of one class to one destination). This bounds memory. Each name is at most as long
+/// as a DNS name.
 const LANE_NAMES_MAX: usize = 3 * 255;
 
-/// Items that a node may report as waiting for a limit: twice what it can lease.
+/// Maximum queue items that a delivery node may report as waiting for a rate or connection limit:
+/// twice as many as it can lease.
 const LIMITED_ITEMS_MAX: usize = 4_000;
 
 /// A delivery node's flow control preference for one lease session.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Hint {
+pub enum FlowControlHint {
     /// The accepted mail classes. Empty means all.
     Classes(Vec<Arc<str>>),
-    /// Maximum unsettled items per lane of a destination.
+    /// Maximum number of items that the node may hold leased at once for this destination, per
+    /// tenant and class.
     Window(Destination, u32),
     /// Pauses a destination.
     Busy {
         /// The destination.
         destination: Destination,
-        /// Duration of the pause. 0 ends it.
+        /// Duration of the pause in milliseconds. 0 ends the pause.
         for_ms: u32,
         /// True if the hosts are deferring mail, false if none is reachable.
         is_reachable: bool,
         /// Human-readable reason. May be empty.
-        why: Arc<str>,
+        reason: Arc<str>,
     },
     /// Pauses one lane: a tenant's mail of one class for one destination.
     Park {
-        /// The lane.
+        /// The destination, class and tenant whose mail is paused.
         lane: LaneKey,
-        /// Duration of the pause. 0 ends it.
+        /// Duration of the pause in milliseconds. 0 ends the pause.
         for_ms: u32,
         /// Human-readable reason. May be empty.
-        why: Arc<str>,
+        reason: Arc<str>,
     },
 }
 
-/// What the caller must do with a request after [`Streams::route`].
+/// What the caller must do with a request after [`LeaseStreams::route`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum RouteAction {
     /// The request is fully handled.
@@ -59,11 +62,12 @@ pub enum RouteAction {
     /// Pass the request to this shard's [`Leader::lease_request`]. If this node does not lead the
     /// shard, respond with `NotLeader`.
     Request(u32, Request),
-    /// Pass the hint to [`Leader::hint`] for each of these shards that this node leads.
-    Hint(Vec<(u32, LeaseSessionId)>, Hint),
+    /// Pass the flow-control hint to [`Leader::apply_hint`] for each of these shards that this node
+    /// leads.
+    FlowControlHint(Vec<(u32, LeaseSessionId)>, FlowControlHint),
 }
 
-impl Streams {
+impl LeaseStreams {
     /// Applies a request's stream-level changes and returns which shard leaders must handle it.
     pub fn route(&mut self, id: StreamId, request: Request) -> RouteAction {
         let shard = match &request {
@@ -72,19 +76,27 @@ impl Streams {
             Request::Keepalive(keepalive) => keepalive.shard,
             Request::Extend(extend) => extend.shard,
             Request::Retry(retry) => retry.shard,
-            Request::Credit(credit) if self.credit(id, credit) => {
+            Request::Credit(credit) if self.add_credit(id, credit) => {
                 let classes = self.get(id).map(|stream| stream.classes.clone());
-                return self.address(id, None, Hint::Classes(classes.unwrap_or_default()));
+                return self.route_hint(
+                    id,
+                    None,
+                    FlowControlHint::Classes(classes.unwrap_or_default()),
+                );
             }
             Request::Window(window) => {
                 let destination = Destination::from_canonical(&window.destination);
-                self.window(id, &destination, window.items);
-                return self.address(id, None, Hint::Window(destination, window.items));
+                self.set_window(id, &destination, window.items);
+                return self.route_hint(
+                    id,
+                    None,
+                    FlowControlHint::Window(destination, window.items),
+                );
             }
             Request::Busy(busy) => {
                 let only = busy.lane.as_ref().map(|lane| lane.shard);
                 return busy_hint(busy)
-                    .map_or(RouteAction::Done, |hint| self.address(id, only, hint));
+                    .map_or(RouteAction::Done, |hint| self.route_hint(id, only, hint));
             }
             Request::Limited(limited) => {
                 if let Some(stream) = self.get(id) {
@@ -97,15 +109,21 @@ impl Streams {
         RouteAction::Request(shard, request)
     }
 
-    /// Addresses a hint to all of the stream's lease sessions, or to that of shard `only`.
-    fn address(&mut self, id: StreamId, only: Option<u32>, hint: Hint) -> RouteAction {
+    /// Returns the action that sends a flow-control hint to all of the stream's lease sessions, or
+    /// only to the session of shard `only` if that is set.
+    fn route_hint(
+        &mut self,
+        id: StreamId,
+        only: Option<u32>,
+        hint: FlowControlHint,
+    ) -> RouteAction {
         let Some(stream) = self.get(id) else {
             return RouteAction::Done;
         };
         let shards = only.map_or(0..=u32::MAX, |shard| shard..=shard);
         let sessions = stream.sessions.range(shards);
         let sessions = sessions.map(|(shard, session)| (*shard, *session));
-        RouteAction::Hint(sessions.collect(), hint)
+        RouteAction::FlowControlHint(sessions.collect(), hint)
     }
 }
 
@@ -119,18 +137,19 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
     all.take(LIMITED_ITEMS_MAX).collect()
 }
 
-/// Converts a busy report to a hint. Returns `None` if its lane names are too long to be valid.
-fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
+/// Converts a delivery node's request to pause a destination into a scheduler hint. Returns `None`
+/// if the destination, class and tenant names are too long to be valid.
+fn busy_hint(busy: &v1::DestinationBusy) -> Option<FlowControlHint> {
     let destination = Destination::from_canonical(&busy.destination);
-    let why: Arc<str> =
+    let reason: Arc<str> =
         Arc::from(&busy.reason[..busy.reason.floor_char_boundary(REASON_BYTES_MAX)]);
     let for_ms = busy.for_ms;
     let Some(lane) = &busy.lane else {
-        return Some(Hint::Busy {
+        return Some(FlowControlHint::Busy {
             destination,
             for_ms,
             is_reachable: busy.answers,
-            why,
+            reason,
         });
     };
     if busy.destination.len() + lane.class.len() + lane.tenant.len() > LANE_NAMES_MAX {
@@ -141,5 +160,9 @@ fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
         class: lane.class.as_str().into(),
         tenant: lane.tenant.as_str().into(),
     };
-    Some(Hint::Park { lane, for_ms, why })
+    Some(FlowControlHint::Park {
+        lane,
+        for_ms,
+        reason,
+    })
 }

@@ -18,41 +18,42 @@ use queue::retry::{AttemptHistory, RetryDecision};
 use queue::scheduler::{Credit, Scheduler};
 use queue::version::RECORDS;
 use queue::{
-    Admin, AdminAction, AdminOutcome, Append, Command, Effect, GrantBatch, Item, ItemFacts, ItemId,
-    ItemState, ItemTimer, LaneKey, LeaseBatch, LeaseSessionId, LeaseToken, LogEntry, Message,
-    MessageFacts, MessageReport, OpenSession, Origin, RECORDS_MAX, Recipient, RecipientId,
-    RecipientResult, RecordBatch, RecordWrite, RecordsOutcome, Report, ReportedItem, SettleItem,
-    TimerKey, Timestamp, Verdict, retry, version,
+    AdminAction, AdminItemsCommand, AdminOutcome, Append, Command, Effect, GrantBatch, Item,
+    ItemEnvelope, ItemId, ItemState, ItemTimer, LaneKey, LeaseBatch, LeaseSessionId, LeaseToken,
+    LogEntry, Message, MessageDsnCommand, MessageEnvelope, OpenSession, Origin, QueuedDsn,
+    RECORDS_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite, RecordsOutcome,
+    ReportedItem, SettleItem, TimerKey, Timestamp, Verdict, retry, version,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use replica::node::{Ack, Proposal};
+use replica::node::{AckMode, Proposal};
 use replica::wire::log::encode_with_offset;
 
 use crate::availability::DeliveryAvailability;
 use crate::chunks::{Chunk, ChunkQueue};
 use crate::clock::{ClusterClock, OFFSET_KEY, TOLERANCE_MS};
 use crate::depth::DepthGauges;
+use crate::dsn::{
+    DsnRecipient, HEADER_BYTES_MAX, ORIGINAL_ID_PREFIX, Reason, domain_of, log_undeliverable_dsn,
+    returns_full_message, to_reported_recipient, warn_if_fallback_domain,
+};
 use crate::grants::{CreditLedger, CreditReservation};
 use crate::planted::{Mutation as Bug, planted};
-use crate::report::{
-    DsnRecipient, HEADER_BYTES_MAX, ORIGINAL_ID_PREFIX, Reason, domain_of, log_undeliverable_dsn,
-    reported, returns_whole, warn_if_fallback_domain,
-};
 use crate::waiter::Waiter;
 use crate::{
-    Answer, AppendKind, BodyPiece, ClockOffset, Environment, HandoutId, HandoutReason, Hint,
-    LeaderContext, LeaderOutput, Outgoing, PendingHeaderRead, ProposalFailure, ReportSettings,
-    RequestId, ShardRows, StreamId, Streams, Ticket, UnreadableBody,
+    Answer, AppendKind, BodyPiece, ClockOffset, Environment, FlowControlHint, HandoutId,
+    HandoutReason, LeaderContext, LeaderOutput, LeaseStreams, Outgoing, PendingHeaderRead,
+    ProposalFailure, ReportSettings, RequestId, ShardRows, StreamId, Ticket, UnreadableBody,
 };
 
-/// How long keepalives and urgent settles are batched before they are proposed. Long enough that a
-/// busy shard writes few entries, and short compared to a network round trip.
+/// How long keepalives and urgent delivery results are batched before they are proposed to the Raft
+/// log. Long enough that a busy shard writes few entries, and short compared to a network round
+/// trip.
 pub const BATCH_WINDOW: Duration = Duration::from_millis(2);
 
-/// Maximum delay of a non-urgent settle, which otherwise shares a write with the shard's next
-/// append. Kept short: if this leader and the delivery node's journal are both lost meanwhile, the
-/// item is delivered twice.
+/// Maximum delay before a non-urgent delivery result is proposed. Until then it can share a disk
+/// write with the shard's next append. Kept short: if this leader and the delivery node's journal
+/// are both lost meanwhile, the item is delivered twice.
 pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
 
 /// Poll interval for a leader that is not ready, since it may become ready without an event.
@@ -65,25 +66,27 @@ const TIMER_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lease sessions scanned per shard. Far more than any delivery pool has.
 const SESSIONS_MAX: usize = 10_000;
 
-/// An unknown ULID further than this from wall time is rejected, in ms. Finished IDs are retained
-/// for 30 minutes, so a late retry can never be mistaken for a new message.
-pub const STALE_MS: u64 = 15 * 60 * 1000;
+/// Maximum difference in milliseconds between a new message ID's timestamp and wall time. IDs
+/// outside this range are rejected. Finished IDs are retained for 30 minutes, so a late retry can
+/// never be mistaken for a new message.
+pub const MESSAGE_ID_SKEW_MAX_MS: u64 = 15 * 60 * 1000;
 
 /// Maximum bytes of incomplete uploads per shard, enough for ten of the largest messages. Further
 /// chunks get `UPLOAD_GONE`. Disk space goes to accepted mail first.
 pub const UPLOAD_BYTES_MAX: u64 = 512 << 20;
 
-/// An upload expires this long after its last chunk, in milliseconds: an edge sends one every two
-/// minutes at least.
+/// A chunked upload expires this many milliseconds after its last chunk. An edge node sends a chunk
+/// at least every two minutes.
 const UPLOAD_IDLE_MS: u64 = 10 * 60 * 1000;
 
-/// Uploads looked at in one scan.
-const UPLOADS_SCANNED: usize = 1_000;
+/// Maximum number of incomplete uploads checked for expiry in one scan.
+const UPLOADS_PER_SCAN_MAX: usize = 1_000;
 
-/// Maximum grants per entry, which makes an entry of about 10 KiB.
+/// Maximum lease grants per Raft log entry, which makes an entry of about 10 KiB.
 const GRANTS_PER_ENTRY_MAX: usize = 256;
 
-/// Bodies up to this size are sent with the leased item. Larger ones are fetched by range.
+/// Bodies up to this many bytes are sent along with the leased item. Larger ones are fetched by
+/// range.
 pub const HANDOUT_BODY_MAX: u64 = 1 << 20;
 
 /// Lease deadline for a small item, after which the leader checks that the node is still working on
@@ -93,38 +96,41 @@ const LEASE_DEADLINE: Duration = Duration::from_secs(600);
 /// Assumed throughput of a slow receiver, in bytes per second. Extends the deadline of large mail.
 const SLOW_RECEIVER_BYTES_PER_SECOND: u64 = 20_000;
 
-/// The handout occasion and retry flag for a newly applied grant.
-const GRANTED: (HandoutReason, bool) = (HandoutReason::Granted, false);
+/// The `(reason, is_retry)` argument for sending a newly leased item to its delivery node for the
+/// first time.
+const FIRST_HANDOUT: (HandoutReason, bool) = (HandoutReason::Granted, false);
 
 /// A lease session expires this long after its last applied keepalive or the leader's start. An
 /// acknowledged keepalive is committed, so later leaders know of it. The node itself stops after 20
 /// s.
 pub const SESSION_TTL: Duration = Duration::from_secs(30);
 
-/// In-flight rows read per scan.
+/// Maximum rows read per scan of the table of leased items.
 const INFLIGHT_SCAN_ROWS: usize = 1_000;
 
-/// Maximum items listed in one OpenSession. Twice what a delivery node holds across all shards, and
-/// about 120 KiB of an entry's 256 KiB context.
+/// Maximum queue items that a delivery node may list as held when it opens a lease session. Twice
+/// what a node holds across all shards, and about 120 KiB of the 256 KiB allowed for a log entry's
+/// command.
 const LISTED_ITEMS_MAX: usize = 4_000;
 
-/// Maximum lease extensions per entry, to fit in the entry's context.
+/// Maximum lease extensions per Raft log entry, so that the command stays within its size limit.
 const EXTENDS_PER_ENTRY_MAX: usize = 4_000;
 
-/// Items that one entry settles at most.
+/// Maximum queue items whose delivery results are recorded in one Raft log entry.
 const SETTLES_PER_ENTRY_MAX: usize = 256;
 
-/// Approximate maximum bytes of results per entry. One settle has at most 100 results of 1 KB, so
-/// the entry's context stays below its 256 KiB limit.
+/// Approximate maximum bytes of delivery results per Raft log entry. One item has at most 100
+/// results of 1 KB, so the entry's command stays below its 256 KiB limit.
 const RESULT_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum bytes of DSNs per entry, which keeps the entry below the 1 MiB of one Raft message.
-const REPORT_BYTES_MAX: usize = 512 * 1024;
+const DSN_BYTES_PER_ENTRY_MAX: usize = 512 * 1024;
 
-/// Timer rows per read.
+/// Number of timers (delay notifications and expiries) fetched per read of the timer table.
 const TIMERS_PER_READ: usize = 2 * CONCURRENT_TIMERS_MAX;
 
-/// Maximum reads per scan when all rows are due. Takes a few milliseconds per second.
+/// Maximum reads of the timer table per scan, reached when every timer read is due. This costs a
+/// few milliseconds per second.
 const TIMER_READS_MAX: usize = 8;
 
 /// Maximum timers processed concurrently. Each may need a header read and a log entry.
@@ -136,11 +142,12 @@ const TIMERS_REFILL: usize = CONCURRENT_TIMERS_MAX / 2;
 
 /// Maximum recipients per DSN. At 512 bytes of reply each, it stays below an entry's 1 MiB. The
 /// rest go in the next DSN.
-const REPORTED_MAX: usize = 250;
+const DSN_RECIPIENTS_MAX: usize = 250;
 
-const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= REPORTED_MAX);
+const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= DSN_RECIPIENTS_MAX);
 
-/// Maximum items per Act request, which keeps an entry's context far below 256 KiB.
+/// Maximum queue items per admin action request, which keeps the log entry's command far below 256
+/// KiB.
 pub const ACT_ITEMS_MAX: usize = 1_000;
 
 /// Maximum bytes in an actor's name. The name or the hold reason is stored in each held item's row,
@@ -158,30 +165,33 @@ const FIRST_ITEM: ItemId = ItemId {
 const CRASH_HOLD_REASON: &str =
     "a delivery node crashed repeatedly while it processed this message";
 
-/// A longer gap between two terms is logged. An idle shard writes an entry every ten minutes.
-const GAP_LOGGED_MS: u64 = 60 * 60 * 1000;
+/// A longer time between two Raft leader terms, in milliseconds, is logged. An idle shard writes a
+/// log entry every ten minutes.
+const TERM_GAP_LOG_THRESHOLD_MS: u64 = 60 * 60 * 1000;
 
-/// How often a leader compares the wall clocks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a leader compares its wall clock with those of the other Raft voters.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Rows per digest. Takes a millisecond or two between entries.
+/// Number of state rows hashed per digest when replicas are checked for consistency. Takes a
+/// millisecond or two between log entries.
 const DIGEST_ROWS: u32 = 500;
 
-/// Delay between digests in a pass, so that they stall apply for about a thousandth of the time at
-/// most.
+/// Delay between digests during a replica consistency check, so that they block log application for
+/// at most about a thousandth of the time.
 const DIGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Delay between full passes over all rows.
-const PASS_PAUSE: Duration = Duration::from_secs(600);
+/// Delay between full replica consistency checks.
+const DIGEST_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Delay before a new leader's first pass, since an election leaves more urgent work.
-const FIRST_PASS_DELAY: Duration = Duration::from_secs(10);
+/// Delay before a new leader's first replica consistency check, since an election leaves more
+/// urgent work.
+const FIRST_DIGEST_PASS_DELAY: Duration = Duration::from_secs(10);
 
 /// The configurable policy for a leader's decisions.
 #[derive(Clone, Debug)]
 pub struct Policy {
-    /// When deferred mail is due again, and when it is given up.
-    pub retry: queue::retry::Policy,
+    /// The retry schedule and lifetime of deferred mail.
+    pub retry: queue::retry::RetryPolicy,
     /// Settings for composing DSNs.
     pub reports: Arc<ReportSettings>,
 }
@@ -207,7 +217,8 @@ pub struct Leader {
     ready: bool,
     awaits_policy: bool,
     clock: ClusterClock,
-    /// The next item to make due after an outage that cluster time did not count.
+    /// After an outage that cluster time did not count, all waiting items are retried page by page.
+    /// This is the first item of the next page.
     retry_from: Option<ItemId>,
     policy: Policy,
     rng: SmallRng,
@@ -221,27 +232,27 @@ pub struct Leader {
     settles: Vec<(queue::SettleItem, RequestId)>,
     settle_data: Vec<Bytes>,
     probed_at: HashMap<ItemId, Instant>,
-    timers_busy: HashSet<ItemId>,
+    timers_in_progress: HashSet<ItemId>,
     /// Whether more timers were due than can be processed at once.
-    timers_left: bool,
+    has_more_due_timers: bool,
     /// Where the next timer scan resumes. `None` starts at the beginning.
     timers_from: Option<queue::TimerKey>,
     availability: DeliveryAvailability,
-    /// Leased items for which an admin or their node requested an immediate retry. If the current
-    /// attempt reaches no host, another follows at once.
+    /// Leased items for which an admin or the delivery node requested an immediate retry. If the
+    /// current attempt reaches no host, another follows at once.
     retry_requested: HashSet<ItemId>,
     /// Leases being revoked because their bodies are unreadable. They are not sent again meanwhile.
-    taken_back: HashSet<(ItemId, queue::LeaseToken)>,
-    /// Revocations whose proposal failed and must be retried.
-    to_take_back: Vec<queue::SettleItem>,
+    revoking_leases: HashSet<(ItemId, queue::LeaseToken)>,
+    /// Lease revocations whose log proposal failed and must be retried.
+    failed_revocations: Vec<queue::SettleItem>,
     next_timer_scan: Instant,
-    window_since: Option<Instant>,
-    /// Deadline for proposing the batched settles.
+    batch_started_at: Option<Instant>,
+    /// Deadline for proposing the batched delivery results.
     settles_due: Option<Instant>,
-    slow_cursor: Option<(LeaseSessionId, ItemId)>,
+    overdue_scan_cursor: Option<(LeaseSessionId, ItemId)>,
     grants: CreditLedger,
     chunks: ChunkQueue,
-    pass: DigestPass,
+    digest_pass: DigestPass,
     depth: DepthGauges,
 }
 
@@ -260,7 +271,7 @@ pub struct LeaderConfig {
     pub awaits_policy: bool,
     /// Random seed for jitter and DSN IDs.
     pub seed: u64,
-    /// Counter for proposal tickets, which are unique within the process.
+    /// Source of the IDs (tickets) that identify log proposals. They are unique within the process.
     pub tickets: Arc<std::sync::atomic::AtomicU64>,
 }
 
@@ -277,7 +288,7 @@ impl Leader {
             applied: config.applied,
             ready: false,
             awaits_policy: config.awaits_policy,
-            clock: ClusterClock::elected(own_ms, others, now),
+            clock: ClusterClock::new(own_ms, others, now),
             retry_from: None,
             policy: config.policy,
             rng: SmallRng::seed_from_u64(
@@ -293,20 +304,20 @@ impl Leader {
             settles: Vec::new(),
             settle_data: Vec::new(),
             probed_at: HashMap::new(),
-            timers_busy: HashSet::new(),
-            timers_left: false,
+            timers_in_progress: HashSet::new(),
+            has_more_due_timers: false,
             timers_from: None,
             availability: DeliveryAvailability::default(),
             retry_requested: HashSet::new(),
-            taken_back: HashSet::new(),
-            to_take_back: Vec::new(),
+            revoking_leases: HashSet::new(),
+            failed_revocations: Vec::new(),
             next_timer_scan: now,
-            window_since: None,
+            batch_started_at: None,
             settles_due: None,
-            slow_cursor: None,
+            overdue_scan_cursor: None,
             grants: CreditLedger::default(),
             chunks: ChunkQueue::default(),
-            pass: DigestPass::new(now),
+            digest_pass: DigestPass::new(now),
             depth: DepthGauges::new(config.group),
         }
     }
@@ -317,7 +328,7 @@ impl Leader {
     }
 
     /// Replaces the retry policy.
-    pub fn set_retry(&mut self, retry: queue::retry::Policy) {
+    pub fn set_retry(&mut self, retry: queue::retry::RetryPolicy) {
         self.policy.retry = retry;
     }
 
@@ -332,13 +343,13 @@ impl Leader {
         index > self.applied && !planted(Bug::TrustsOldRows)
     }
 
-    /// Cluster time.
+    /// Returns the current cluster time.
     pub fn time(&mut self, now: Instant) -> Timestamp {
         self.clock.now(now)
     }
 
-    /// Stops waiting for the policy, because it is known or will not arrive. `applied` is the term
-    /// of the last applied entry.
+    /// Stops waiting for the retry and DSN policy, because it is known or will not arrive.
+    /// `applied` is the Raft term of the last applied entry.
     pub fn policy_ready(&mut self, applied: u64, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.awaits_policy = false;
         if applied == self.term && !self.ready {
@@ -346,12 +357,13 @@ impl Leader {
         }
     }
 
-    /// Starts serving once the first entry of this term is applied and the rows are complete.
+    /// Starts serving requests. Called once the first entry of this term is applied, so the shard's
+    /// state is up to date.
     pub fn begin(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.ready = true;
         self.resume_clock(cx);
         let time = self.time(cx.now);
-        self.scheduler = Scheduler::start(cx.rows, queue::scheduler::Limits::default());
+        self.scheduler = Scheduler::start(cx.rows, queue::scheduler::CacheLimits::default());
         self.scheduler.load(cx.rows, time);
         for (id, _) in cx.rows.sessions().range(None, SESSIONS_MAX) {
             self.track_session(id, cx.now);
@@ -372,8 +384,8 @@ impl Leader {
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Adds a proposal to `out` that is answered when applied. Entries with bodies wait to be
-    /// batched; all others are urgent.
+    /// Adds a Raft log proposal to `cx.out`. `waiter` is completed when the entry is applied.
+    /// Entries with message bodies may wait to be batched; all others are urgent.
     fn propose<R>(
         &mut self,
         command: Command,
@@ -391,7 +403,7 @@ impl Leader {
             ticket,
             context,
             data,
-            ack: Ack::Apply,
+            ack: AckMode::Apply,
             urgent,
         });
     }
@@ -405,7 +417,7 @@ impl Leader {
         out: &mut LeaderOutput,
     ) {
         if let Some(waiter) = self.waiters.remove(&ticket) {
-            self.fail(waiter, failure, leader_address, out);
+            self.fail_waiter(waiter, failure, leader_address, out);
         }
     }
 
@@ -414,13 +426,13 @@ impl Leader {
     pub fn step_down(
         mut self,
         leader_address: &str,
-        streams: &mut Streams,
+        streams: &mut LeaseStreams,
         out: &mut LeaderOutput,
     ) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
-            self.fail(waiter, ProposalFailure::Unknown, leader_address, out);
+            self.fail_waiter(waiter, ProposalFailure::Unknown, leader_address, out);
         }
-        for (stream, bytes) in self.grants.end() {
+        for (stream, bytes) in self.grants.drain_unspent() {
             streams.refund(stream, bytes);
         }
         let settles = std::mem::take(&mut self.settles).into_iter();
@@ -439,19 +451,19 @@ impl Leader {
         }));
     }
 
-    /// Starts the batching window if it is not already open.
-    fn open_window(&mut self, now: Instant) {
-        self.window_since.get_or_insert(now);
+    /// Starts the timer for batching keepalives and lease extensions, unless it is already running.
+    fn start_batch_window(&mut self, now: Instant) {
+        self.batch_started_at.get_or_insert(now);
     }
 
     /// Returns when [`Leader::run`] must next be called if no event arrives.
-    pub fn next_wake(&mut self, streams: &Streams, now: Instant) -> Instant {
+    pub fn next_wake(&mut self, streams: &LeaseStreams, now: Instant) -> Instant {
         if !self.ready {
             return now + READY_POLL_INTERVAL;
         }
         let scan = self.next_timer_scan;
         let mut wake = self.settles_due.map_or(scan, |due| due.min(scan));
-        if let Some(since) = self.window_since {
+        if let Some(since) = self.batch_started_at {
             wake = wake.min(since + BATCH_WINDOW);
         }
         let due = match streams.has_credit() {
@@ -466,8 +478,9 @@ impl Leader {
         wake
     }
 
-    /// Does pending work: grants, keepalives, settles, chunks, session expiry, delay notifications
-    /// and item expiry. Call after each burst of events and at [`Leader::next_wake`].
+    /// Does pending work: lease grants, keepalives, delivery results, body chunks, session expiry,
+    /// delay notifications and item expiry. Call after each burst of events and at
+    /// [`Leader::next_wake`].
     pub fn run(&mut self, environment: Environment, cx: &mut LeaderContext<'_, impl ShardRows>) {
         if !self.ready {
             return;
@@ -477,7 +490,7 @@ impl Leader {
             self.settles_due.is_none(),
             "settles have a deadline exactly while some are batched"
         );
-        self.clock.slept(environment.slept_ms);
+        self.clock.record_suspend_time(environment.slept_ms);
         let refunds = self.grants.refunds().into_iter();
         for (stream, bytes) in refunds.filter(|_| !planted(Bug::CreditForgotten)) {
             cx.streams.refund(stream, bytes);
@@ -489,7 +502,7 @@ impl Leader {
         }
         self.run_settles(cx);
         self.run_chunks(cx);
-        self.run_window(cx);
+        self.run_lease_batch(cx);
         if self.wants_timers() {
             self.run_timers(cx);
         }
@@ -499,8 +512,8 @@ impl Leader {
             self.retry_after_gap(cx);
             self.depth.update(&cx.rows.shard());
             self.expire_sessions(cx);
-            for settle in std::mem::take(&mut self.to_take_back) {
-                self.take_back(settle, cx);
+            for settle in std::mem::take(&mut self.failed_revocations) {
+                self.propose_revocation(settle, cx);
             }
             if !cx.streams.sessions_of(self.shard).is_empty() {
                 let time = self.time(cx.now);
@@ -515,8 +528,9 @@ impl Leader {
         }
     }
 
-    /// Passes an applied entry's effects to the scheduler and to its waiter. `index` and `term` are
-    /// the entry's. `ticket` is set if this node proposed it.
+    /// Passes an applied log entry's effects to the scheduler and completes the request waiting on
+    /// it. `index` and `term` are the entry's. `ticket` is the proposal ID, set if this node
+    /// proposed the entry.
     pub fn applied(
         &mut self,
         (index, term): (u64, u64),
@@ -534,7 +548,7 @@ impl Leader {
             self.on_effect(effect, cx);
         }
         if let Some(waiter) = ticket.and_then(|t| self.waiters.remove(&t)) {
-            self.answer(waiter, effects, cx);
+            self.complete_waiter(waiter, effects, cx);
         }
     }
 
@@ -557,16 +571,16 @@ impl Leader {
                 deadline,
                 ..
             } if self.ready => {
-                self.grants.granted(*item);
+                self.grants.mark_spent(*item);
                 let others = planted(Bug::HandedToAll).then(|| cx.streams.sessions_of(self.shard));
                 for session in others.into_iter().flatten() {
-                    self.hand_out(*item, session, (*token, *deadline), GRANTED, cx);
+                    self.hand_out(*item, session, (*token, *deadline), FIRST_HANDOUT, cx);
                 }
-                self.hand_out(*item, *session, (*token, *deadline), GRANTED, cx);
+                self.hand_out(*item, *session, (*token, *deadline), FIRST_HANDOUT, cx);
             }
-            Effect::GrantSkipped { item, .. } => self.grants.skipped(*item),
+            Effect::GrantSkipped { item, .. } => self.grants.refund_item(*item),
             Effect::ReportDue { message, due } if self.ready && *due <= self.time(cx.now) => {
-                self.run_report(*message, false, cx);
+                self.start_dsn(*message, false, cx);
             }
             Effect::LeaseEnded { item, .. } => {
                 self.probed_at.remove(item);
@@ -588,7 +602,7 @@ impl Leader {
                 streams.session_ended(self.shard, *session, reason, cx.out);
             }
             Effect::Finished { message } => cx.bodies.remove(message),
-            Effect::PossibleDuplicate { item, why } => {
+            Effect::PossibleDuplicate { item, cause: why } => {
                 metrics::counter!("postroad_possible_duplicates_total", "why" => *why).increment(1);
                 tracing::warn!(message = %item.message, number = item.number, why, "may be delivered twice");
             }
@@ -603,7 +617,7 @@ impl Leader {
     /// full.
     pub fn append(
         &mut self,
-        what: AppendKind,
+        kind: AppendKind,
         request: RequestId,
         full: bool,
         cx: &mut LeaderContext<'_, impl ShardRows>,
@@ -611,14 +625,14 @@ impl Leader {
         if !self.ready {
             return cx.out.answer_append(request, AppendOutcome::Busy);
         }
-        match what {
+        match kind {
             AppendKind::Message { facts, body } => {
                 if let Some(known) = self.duplicate_outcome(facts.message, facts.digest, cx.rows) {
                     return cx.out.answer_append(request, known);
                 }
                 // The edge learned of the new version before this shard activated it. The edge will
                 // retry.
-                if facts.min_version() > cx.rows.shard().version_in_force()
+                if facts.min_version() > cx.rows.shard().active_version()
                     && !planted(Bug::AppendsEarly)
                 {
                     return cx.out.answer_append(request, AppendOutcome::Busy);
@@ -680,7 +694,7 @@ impl Leader {
             return cx.out.answer_append(request, AppendOutcome::UploadGone);
         }
         // In every state machine version, an Append that does not match its chunks discards them.
-        let facts = MessageFacts {
+        let facts = MessageEnvelope {
             message,
             tenant: "".into(),
             class: "".into(),
@@ -701,8 +715,8 @@ impl Leader {
         };
         let append = Append {
             expires: facts.arrived,
-            notice: None,
-            grant_to: Vec::new(),
+            delay_notice_at: None,
+            express_grants: Vec::new(),
             facts,
         };
         let command = Command::Append(Box::new(append));
@@ -737,12 +751,12 @@ impl Leader {
         } else {
             self.wall_ms(now)
         };
-        message.timestamp_ms().abs_diff(now_ms) > STALE_MS
+        message.timestamp_ms().abs_diff(now_ms) > MESSAGE_ID_SKEW_MAX_MS
     }
 
     fn append_message(
         &mut self,
-        facts: MessageFacts,
+        facts: MessageEnvelope,
         body: Bytes,
         request: RequestId,
         cx: &mut LeaderContext<'_, impl ShardRows>,
@@ -764,13 +778,14 @@ impl Leader {
         let grant_to = self.express_grants(&facts, cx.streams, time, &mut reserved);
         let append = Append {
             expires: self.policy.retry.expires(time),
-            notice: self.policy.retry.notice(time),
-            grant_to,
+            delay_notice_at: self.policy.retry.delay_notice_at(time),
+            express_grants: grant_to,
             facts,
         };
         self.in_flight.insert(message);
         if fast || planted(Bug::HeadForBody) {
-            // For a chunked message, the data is only the head.
+            // Cache only unchunked bodies. For a chunked message, `body` holds only the start of
+            // the message.
             cx.bodies.insert(message, body.clone());
         }
         let command = Command::Append(Box::new(append));
@@ -788,7 +803,7 @@ impl Leader {
             ticket,
             context,
             data: body,
-            ack: Ack::Commit,
+            ack: AckMode::Commit,
             urgent: false,
         });
         match planted(Bug::AnsweredEarly) {
@@ -815,8 +830,8 @@ impl Leader {
             return;
         }
         let time = self.time(cx.now);
-        let idle = |u: &queue::Upload| time.0.saturating_sub(u.last.0) > UPLOAD_IDLE_MS;
-        let uploads = cx.rows.uploads().range(None, UPLOADS_SCANNED);
+        let idle = |u: &queue::Upload| time.0.saturating_sub(u.last_chunk_at.0) > UPLOAD_IDLE_MS;
+        let uploads = cx.rows.uploads().range(None, UPLOADS_PER_SCAN_MAX);
         let messages: Vec<Ulid> = uploads
             .into_iter()
             .filter(|(_, u)| idle(u))
@@ -831,21 +846,21 @@ impl Leader {
 
 /// Grants leases and sends leased items (handouts) to delivery nodes.
 ///
-/// An item is sent only after its grant is applied. A deposed leader cannot commit a grant, so the
-/// log never gives an item to two nodes, and no leader lease is needed.
+/// An item is sent only after its lease grant is applied. A deposed leader cannot commit a grant,
+/// so the log never gives an item to two nodes, and no Raft leader lease is needed.
 impl Leader {
-    /// Picks items for sessions with credit and proposes them with the batched keepalives and
-    /// extensions.
-    fn run_window(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    /// Picks queue items to lease to sessions that have flow-control credit, and proposes the
+    /// grants together with the batched keepalives and lease extensions.
+    fn run_lease_batch(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let mut reserved = CreditReservation::default();
-        let grants = self.pick(&mut reserved, cx);
+        let grants = self.pick_grants(&mut reserved, cx);
         let due = self
-            .window_since
+            .batch_started_at
             .is_some_and(|since| cx.now >= since + super::BATCH_WINDOW);
         if grants.is_empty() && !due {
-            return self.grants.applied(reserved);
+            return self.grants.refund_unspent(reserved);
         }
-        self.window_since = None;
+        self.batch_started_at = None;
         let keepalives: Vec<_> = std::mem::take(&mut self.keepalives).into_iter().collect();
         let window = LeaseBatch {
             keepalives: keepalives.iter().map(|(s, _)| *s).collect(),
@@ -853,20 +868,20 @@ impl Leader {
             extends: std::mem::take(&mut self.extends),
         };
         if window.keepalives.is_empty() && window.grants.is_empty() && window.extends.is_empty() {
-            return self.grants.applied(reserved);
+            return self.grants.refund_unspent(reserved);
         }
         let early = planted(Bug::HandOutEarly).then(|| window.grants.clone());
-        let waiter = Waiter::Window(keepalives, reserved);
+        let waiter = Waiter::LeaseBatch(keepalives, reserved);
         self.propose(Command::LeaseBatch(window), Bytes::new(), waiter, cx);
         for batch in early.into_iter().flatten() {
             let token = crate::planted::guess(self.waiters.len());
             for (item, deadline) in batch.items {
-                self.hand_out(item, batch.session, (token, deadline), GRANTED, cx);
+                self.hand_out(item, batch.session, (token, deadline), FIRST_HANDOUT, cx);
             }
         }
     }
 
-    fn pick(
+    fn pick_grants(
         &mut self,
         reserved: &mut CreditReservation,
         cx: &mut LeaderContext<'_, impl ShardRows>,
@@ -896,7 +911,7 @@ impl Leader {
                 stream.credit_items = stream.credit_items.saturating_sub(1);
                 let bytes = size.min(HANDOUT_BODY_MAX);
                 stream.credit_bytes -= bytes as i64;
-                self.grants.take(reserved, item, stream.id, bytes);
+                self.grants.reserve(reserved, item, stream.id, bytes);
                 items.push((item, lease_deadline(time, size)));
             }
             if !items.is_empty() {
@@ -916,12 +931,12 @@ impl Leader {
         self.sessions.get(&session).is_none_or(|l| l.ending)
     }
 
-    /// Chooses express grants, which are part of the Append's own entry, for lanes without a
-    /// backlog.
+    /// Chooses which of a new message's items to lease immediately, in the same log entry as the
+    /// append. Only items with no backlog for their destination, class and tenant qualify.
     fn express_grants(
         &mut self,
-        facts: &MessageFacts,
-        streams: &mut Streams,
+        facts: &MessageEnvelope,
+        streams: &mut LeaseStreams,
         time: Timestamp,
         reserved: &mut CreditReservation,
     ) -> Vec<queue::ExpressGrant> {
@@ -971,7 +986,7 @@ impl Leader {
                     self.scheduler.reserve(session, id, lane, bytes);
                     stream.credit_items -= 1;
                     stream.credit_bytes -= bytes as i64;
-                    self.grants.take(reserved, id, stream.id, bytes);
+                    self.grants.reserve(reserved, id, stream.id, bytes);
                     let deadline = lease_deadline(time, facts.size);
                     grants.push(queue::ExpressGrant {
                         number: number as u32,
@@ -985,14 +1000,15 @@ impl Leader {
         grants
     }
 
-    /// Sends a leased item, with envelope and body, to the node that holds it. `grant` is the token
-    /// and deadline. `again` marks a retry after a failed body read.
+    /// Sends a leased item, with envelope and body, to the delivery node that holds the lease.
+    /// `grant` is the lease token and deadline. `is_retry` is true for a retry after a failed body
+    /// read.
     fn hand_out(
         &mut self,
         item: ItemId,
         session: LeaseSessionId,
         grant: (LeaseToken, Timestamp),
-        (occasion, again): (HandoutReason, bool),
+        (occasion, is_retry): (HandoutReason, bool),
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let wall_ms = self.wall_ms(cx.now);
@@ -1040,7 +1056,7 @@ impl Leader {
             deadline_ms: self.clock_offset().to_wall(grant.1),
             cluster_time_ms: wall_ms,
             attempts: row.attempts,
-            unreached: row.unreached,
+            unreached: row.unreached_attempts,
             lost_attempts: row.lost_attempts,
             backlog: counts.map_or(0, |counts| counts.waiting),
             recipients,
@@ -1058,7 +1074,7 @@ impl Leader {
                 trace_context: message.trace_context.to_string(),
                 arrived_ms: message.arrived.0,
                 has_principal,
-                is_report: message.is_report,
+                is_report: message.is_dsn,
                 head: head.map(Into::into),
                 dsn: dsn.map(Into::into),
             }),
@@ -1074,8 +1090,8 @@ impl Leader {
                 stream,
                 term,
                 attachment,
-                occasion,
-                is_retry: again,
+                reason: occasion,
+                is_retry,
                 bytes: message.size.min(HANDOUT_BODY_MAX),
             };
             Outgoing::Read { event, pieces, id }
@@ -1085,14 +1101,15 @@ impl Leader {
         cx.out.events.push((stream, outgoing));
     }
 
-    /// Handles a failed body read for a handout. The read is retried once, since the body may have
-    /// moved after the lookup. Then the lease is revoked as a lost attempt: due immediately the
-    /// first time, later by the retry schedule, and eventually held. A damaged body therefore never
-    /// causes a loop.
+    /// Handles a failure to read the body of a leased item that was about to be sent to its
+    /// delivery node. The read is retried once, since the body may have moved after the lookup.
+    /// Then the lease is revoked and counted as a lost attempt: the item is due immediately the
+    /// first time, later by the retry schedule, and is eventually held. A corrupt body therefore
+    /// never causes a loop.
     ///
-    /// The handout is void if its lease session has since reattached, to any stream or leader. The
-    /// session was then resent every item that its node did not list, so the node may be working on
-    /// this one.
+    /// The failure is ignored if the lease session has since reattached, to any stream or leader.
+    /// The session was then resent every item that its node did not list, so the node may be
+    /// working on this one.
     pub fn handle_unreadable_body(
         &mut self,
         failure: UnreadableBody,
@@ -1103,17 +1120,17 @@ impl Leader {
             && !failure.id.is_retry
         {
             let grant = (failure.token, deadline);
-            let occasion = (failure.id.occasion, true);
+            let occasion = (failure.id.reason, true);
             return self.hand_out(failure.item, failure.session, grant, occasion, cx);
         }
-        // The node never saw the handout, so refund its credit.
+        // The delivery node never received the item, so refund its flow-control credit.
         cx.streams.refund(failure.id.stream, failure.id.bytes);
         if deadline.is_none() {
             return;
         }
-        // An earlier handout of this grant on the same stream may have reached the node after it
-        // listed its items.
-        let repeated = failure.id.occasion == HandoutReason::Unlisted && failure.id.attachment > 1;
+        // An earlier send of this lease on the same stream may have reached the node after it
+        // listed its items. Ask the node instead of revoking the lease.
+        let repeated = failure.id.reason == HandoutReason::Unlisted && failure.id.attachment > 1;
         if repeated && !planted(Bug::TakesBackBlindly) {
             return self.probe_lease(failure.item, failure.token, failure.session, cx);
         }
@@ -1127,17 +1144,18 @@ impl Leader {
             session: failure.session,
             release: true,
             results: Vec::new(),
-            retry: Some(self.lost_retry(cx.now)),
+            retry_at: Some(self.lost_attempt_retry_time(cx.now)),
             give_up: false,
             reports: Vec::new(),
         };
         if !planted(Bug::TakesBackBlindly) {
-            self.taken_back.insert((failure.item, failure.token));
+            self.revoking_leases.insert((failure.item, failure.token));
         }
-        self.take_back(settle, cx);
+        self.propose_revocation(settle, cx);
     }
 
-    /// Returns the lease deadline for a handout, or `None` if the node no longer expects it.
+    /// Returns the lease deadline of the item whose body read failed, or `None` if its delivery
+    /// node no longer expects the item.
     fn pending_handout_deadline(
         &self,
         failure: &UnreadableBody,
@@ -1165,15 +1183,15 @@ impl Leader {
     fn attachment(
         &self,
         session: LeaseSessionId,
-        streams: &mut Streams,
+        streams: &mut LeaseStreams,
     ) -> Option<(StreamId, u64)> {
         let stream = streams.for_session(self.shard, session)?;
         Some((stream.id, *stream.attachments.get(&self.shard)?))
     }
 
-    fn take_back<R>(&mut self, settle: SettleItem, cx: &mut LeaderContext<'_, R>) {
+    fn propose_revocation<R>(&mut self, settle: SettleItem, cx: &mut LeaderContext<'_, R>) {
         let command = Command::Settle(vec![settle.clone()]);
-        let waiter = Waiter::TakeBack(Box::new(settle));
+        let waiter = Waiter::RevokeLease(Box::new(settle));
         self.propose(command, Bytes::new(), waiter, cx);
     }
 }
@@ -1181,7 +1199,7 @@ impl Leader {
 /// Opens, attaches, keeps alive and expires lease sessions, and checks the deadlines of their
 /// leases.
 impl Leader {
-    /// Handles a Lease stream request that [`Streams::route`] assigned to this shard.
+    /// Handles a Lease stream request that [`LeaseStreams::route`] assigned to this shard.
     pub fn lease_request(
         &mut self,
         id: StreamId,
@@ -1189,7 +1207,7 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match request {
-            Request::Open(open) => self.open(id, &open, cx),
+            Request::Open(open) => self.open_session(id, &open, cx),
             Request::Reattach(r) => self.reattach(id, &r, cx),
             Request::Keepalive(k) => self.keepalive(id, &k, cx),
             Request::Extend(e) => self.extend(&e, cx.now),
@@ -1203,7 +1221,7 @@ impl Leader {
         }
     }
 
-    fn open(
+    fn open_session(
         &mut self,
         id: StreamId,
         open: &v1::OpenSession,
@@ -1216,7 +1234,7 @@ impl Leader {
             let not_leader = What::NotLeader(v1::NotLeader::default());
             return cx.out.event(id, self.shard, not_leader);
         }
-        let in_force = cx.rows.shard().version_in_force();
+        let in_force = cx.rows.shard().active_version();
         let is_old = stream.supported_version < in_force && !planted(Bug::OldNodeServed);
         if in_force >= queue::version::ALLOWED_BY_CONTROL && is_old {
             tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.supported_version, in_force,
@@ -1237,17 +1255,18 @@ impl Leader {
                 .filter_map(|h| item_id(h.item.as_ref()?))
                 .collect()
         };
-        let retry = self.lost_retry(cx.now);
+        let retry = self.lost_attempt_retry_time(cx.now);
         let mut command = OpenSession {
             node: stream.node.clone(),
             incarnation: stream.incarnation,
             sequence: open.sequence,
             boot_id: stream.boot_id.clone(),
-            past_dot: ids(true),
+            final_dot_sent: ids(true),
             handed_back: ids(false),
-            retry,
+            retry_at: retry,
         };
-        // Flush before the former session ends, or its delivered items would become due again.
+        // Propose pending delivery results before the node's previous session ends, or its
+        // delivered items would become due again.
         self.flush_settles(cx);
         if let Some(message) = proto::ulid(&open.crashed_on) {
             self.hold_after_crash(message, &mut command, cx);
@@ -1256,8 +1275,9 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Open(id, open.sequence), cx);
     }
 
-    /// When items that lost an attempt for the second time or more are due again.
-    fn lost_retry(&mut self, now: Instant) -> Timestamp {
+    /// Returns the retry time, with jitter, for items whose delivery attempt was lost for at least
+    /// the second time.
+    fn lost_attempt_retry_time(&mut self, now: Instant) -> Timestamp {
         let jitter = self.rng.random_range(0.0..=1.0);
         let time = self.time(now);
         self.policy.retry.lost_attempt_retry_at(time, jitter)
@@ -1265,7 +1285,7 @@ impl Leader {
 
     /// Responds to an applied OpenSession with the new session, or with a rejection if a later
     /// request from the node came first.
-    fn opened<R>(
+    fn on_session_opened<R>(
         &mut self,
         id: StreamId,
         sequence: u64,
@@ -1289,7 +1309,7 @@ impl Leader {
                         ttl_ms: SESSION_TTL.as_millis() as u32,
                         kept,
                         sequence,
-                        delivery_nodes: self.delivery_nodes(),
+                        delivery_nodes: self.delivery_node_count(),
                     };
                     let opened = What::Opened(opened);
                     cx.streams.send(self.shard, *session, opened, cx.out);
@@ -1313,7 +1333,7 @@ impl Leader {
         &mut self,
         id: StreamId,
         session: LeaseSessionId,
-        streams: &mut Streams,
+        streams: &mut LeaseStreams,
         now: Instant,
     ) {
         streams.attach(id, self.shard, session);
@@ -1322,12 +1342,12 @@ impl Leader {
         let Some(stream) = streams.get(id) else {
             return;
         };
-        // Unpark requests on an earlier stream may be lost, and that stream's end may not have been
-        // noticed yet.
-        self.scheduler.end_parks(session);
+        // Clear the session's per-tenant destination pauses. A request to resume may have been lost
+        // on an earlier stream whose end has not been noticed yet.
+        self.scheduler.unpark_all(session);
         self.scheduler.connect(session, stream.classes.clone());
         for (destination, items) in &stream.windows {
-            self.scheduler.window(session, destination, *items);
+            self.scheduler.set_window(session, destination, *items);
         }
     }
 
@@ -1372,9 +1392,10 @@ impl Leader {
         for item in listed.keys().filter(|item| !granted.contains(item)) {
             cx.streams.revoke(self.shard, session, *item, cx.out);
         }
-        // A withdrawal may have been lost with the previous stream or leader.
+        // Resend requests to release items with a pending hold or drop. They may have been lost
+        // with the previous stream or leader.
         for item in granted {
-            self.withdraw_if_marked(item, cx);
+            self.withdraw_if_action_pending(item, cx);
         }
     }
 
@@ -1407,7 +1428,7 @@ impl Leader {
                 };
                 granted.insert(item);
                 let wanted = listed.get(&item) != Some(&row.token)
-                    && !self.taken_back.contains(&(item, row.token));
+                    && !self.revoking_leases.contains(&(item, row.token));
                 if wanted && !planted(Bug::ReattachSilent) {
                     let grant = (row.token, row.deadline);
                     self.hand_out(item, session, grant, (HandoutReason::Unlisted, false), cx);
@@ -1439,10 +1460,10 @@ impl Leader {
         }
         // The latest keepalive in a batch also acknowledges the earlier ones.
         self.keepalives.insert(session, keepalive.sequence);
-        self.open_window(cx.now);
+        self.start_batch_window(cx.now);
     }
 
-    fn kept_alive<R>(
+    fn acknowledge_keepalives<R>(
         &mut self,
         keepalives: &[(LeaseSessionId, u64)],
         effects: &[Effect],
@@ -1463,13 +1484,13 @@ impl Leader {
         What::KeptAlive(v1::KeptAlive {
             session: session.0,
             sequence,
-            delivery_nodes: self.delivery_nodes(),
+            delivery_nodes: self.delivery_node_count(),
         })
     }
 
     /// Returns the number of delivery nodes sharing the work. Each has one lease session on this
     /// shard.
-    fn delivery_nodes(&self) -> u32 {
+    fn delivery_node_count(&self) -> u32 {
         let live = self.sessions.values().filter(|session| !session.ending);
         live.count() as u32
     }
@@ -1490,7 +1511,7 @@ impl Leader {
                 session: LeaseSessionId(extend.session),
                 items,
             });
-            self.open_window(now);
+            self.start_batch_window(now);
         }
     }
 
@@ -1511,7 +1532,7 @@ impl Leader {
             if let Some(liveness) = self.sessions.get_mut(&session) {
                 liveness.ending = true;
             }
-            let retry = self.lost_retry(now);
+            let retry = self.lost_attempt_retry_time(now);
             let command = Command::ExpireSession { session, retry };
             self.flush_settles(cx);
             self.propose(command, Bytes::new(), Waiter::Expire(session), cx);
@@ -1525,9 +1546,9 @@ impl Leader {
         let page = cx
             .rows
             .inflight()
-            .range(self.slow_cursor.as_ref(), INFLIGHT_SCAN_ROWS);
+            .range(self.overdue_scan_cursor.as_ref(), INFLIGHT_SCAN_ROWS);
         let last = page.last().map(|(key, _)| *key);
-        self.slow_cursor = if page.len() == INFLIGHT_SCAN_ROWS {
+        self.overdue_scan_cursor = if page.len() == INFLIGHT_SCAN_ROWS {
             last
         } else {
             None
@@ -1565,7 +1586,8 @@ impl Leader {
 /// decides whether the remaining recipients are retried or fail, and writes any bounce into the
 /// same entry.
 impl Leader {
-    /// Decides on the results of one attempt.
+    /// Decides from one delivery attempt's results whether the item's recipients are finished,
+    /// retried or bounced, and queues the decision for the Raft log.
     pub fn decide_settle(
         &mut self,
         mut item: SettleItem,
@@ -1602,12 +1624,13 @@ impl Leader {
         if item.give_up && is_granted(&row.state, item.token) {
             self.log_given_up(item.item, &row, &message, &item.results, cx);
         }
-        if message.is_report && self.fails(&item, &row.state) {
+        if message.is_dsn && self.fails_any_recipient(&item, &row.state) {
             log_undeliverable_dsn(item.item, &message, item.results.first());
         }
-        let can_receive_dsn = !message.is_report && !message.return_path.is_empty();
-        let wanted =
-            can_receive_dsn && !Leader::batches_dsns(cx.rows) && self.fails(&item, &row.state);
+        let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
+        let wanted = can_receive_dsn
+            && !Leader::batches_dsns(cx.rows)
+            && self.fails_any_recipient(&item, &row.state);
         if !self.is_urgent(&item, &row, cx) {
             return self.batch_settle_until(
                 item,
@@ -1623,8 +1646,8 @@ impl Leader {
         self.with_header(pending, &message, cx);
     }
 
-    /// Whether a settle is urgent because something depends on it: a retry, a DSN, revoking a later
-    /// lease, or mail that needs the item's window slot or credit.
+    /// Returns whether a delivery result must be proposed promptly because something depends on it:
+    /// a retry, a DSN, revoking a later lease, or other mail waiting for the node's capacity.
     fn is_urgent<R>(
         &self,
         item: &SettleItem,
@@ -1632,7 +1655,8 @@ impl Leader {
         cx: &LeaderContext<'_, R>,
     ) -> bool {
         let delivered = |result: &RecipientResult| result.verdict == Verdict::Delivered;
-        let is_done = item.retry.is_none() && !item.give_up && item.results.iter().all(delivered);
+        let is_done =
+            item.retry_at.is_none() && !item.give_up && item.results.iter().all(delivered);
         let is_late = !is_granted(&row.state, item.token);
         !is_done || is_late || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
     }
@@ -1659,14 +1683,18 @@ impl Leader {
         let reached = item.results.iter().any(|r| !r.never_reached);
         let history = AttemptHistory {
             attempts: row.attempts + u32::from(reached),
-            unreached: if reached { 0 } else { row.unreached + 1 },
+            unreached: if reached {
+                0
+            } else {
+                row.unreached_attempts + 1
+            },
             ambiguous: item.results.iter().any(|r| r.ambiguous),
         };
         let time = self.time(now);
         // An immediate retry is only for hosts that did not reply. A host's deferral is respected.
         let answered = item.results.iter().any(|r| r.code > 0);
         if !reached && !answered && self.retry_requested.remove(&item.item) {
-            item.retry = Some(time);
+            item.retry_at = Some(time);
             return;
         }
         let jitter = self.rng.random_range(0.0..=1.0);
@@ -1675,31 +1703,34 @@ impl Leader {
             .availability
             .overdue(message, policy.overdue_ms(), time)
         {
-            Some(since) => retry::next_overdue(policy, history, time, since, jitter),
-            None => retry::next(policy, history, time, message.expires, jitter),
+            Some(since) => retry::decide_overdue_retry(policy, history, time, since, jitter),
+            None => retry::decide_retry(policy, history, time, message.expires, jitter),
         };
         match next {
             RetryDecision::Retry(at) if at <= message.expires || self.postpone(item, row, at) => {
-                item.retry = Some(at);
+                item.retry_at = Some(at);
             }
-            // Also give up if the attempt was made but there is no room to postpone the item.
+            // Also give up if the retry falls after the message's expiry and the scheduler has no
+            // room to postpone the item.
             RetryDecision::Retry(_) | RetryDecision::GiveUp => item.give_up = true,
         }
     }
 
-    /// Postpones overdue mail in memory until `at`, since its row says it is due now. A settle
-    /// under a stale lease postpones nothing.
+    /// Postpones an expired item in the scheduler's memory until `at`, since its stored state marks
+    /// it as due now. Returns false if there is no room. A result reported under a stale lease
+    /// postpones nothing.
     fn postpone(&mut self, item: &SettleItem, row: &queue::Item, at: Timestamp) -> bool {
         !is_granted(&row.state, item.token) || self.scheduler.postpone(item.item, at)
     }
 
-    /// Whether this settle will turn a recipient to failed.
-    fn fails(&self, item: &SettleItem, state: &ItemState) -> bool {
+    /// Returns whether this delivery result will mark at least one recipient as permanently failed.
+    fn fails_any_recipient(&self, item: &SettleItem, state: &ItemState) -> bool {
         let current = is_granted(state, item.token);
         current && (item.give_up || item.results.iter().any(|r| r.verdict == Verdict::Failed))
     }
 
-    /// Composes the bounce once the header block is available, and batches the settle.
+    /// Composes the bounce once the original message's header is available, and queues the delivery
+    /// result for proposal.
     fn settle_with_header(
         &mut self,
         mut item: SettleItem,
@@ -1718,7 +1749,7 @@ impl Leader {
         };
         let time = self.time(now);
         let failed = failed_recipients(&item, &row, rows, time);
-        let report = self.compose(
+        let report = self.compose_dsn(
             item.item.message,
             &message,
             &failed,
@@ -1750,9 +1781,12 @@ impl Leader {
         self.settles_due = Some(self.settles_due.map_or(until, |due| due.min(until)));
     }
 
-    /// Proposes the batched settles when one is due or the keepalive window ends.
+    /// Proposes the batched delivery results when one is due, the batch is full or the keepalive
+    /// batching window ends.
     fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
-        let window_ends = self.window_since.map(|since| since + super::BATCH_WINDOW);
+        let window_ends = self
+            .batch_started_at
+            .map(|since| since + super::BATCH_WINDOW);
         let due = [self.settles_due, window_ends]
             .into_iter()
             .flatten()
@@ -1763,7 +1797,7 @@ impl Leader {
         self.flush_settles(cx);
     }
 
-    /// Proposes the batched settles immediately.
+    /// Proposes the batched delivery results immediately.
     fn flush_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         debug_assert_eq!(
             self.settles.len(),
@@ -1797,16 +1831,16 @@ impl Leader {
     }
 }
 
-/// Delay notifications and expiry of waiting items. A leased item expires at its next settle, and a
-/// held one never does.
+/// Delay notifications and expiry of waiting items. A leased item expires when its next delivery
+/// result arrives, and a held one never expires.
 ///
 /// Mail bounces only after an attempt. An expired item that can still be leased gets its last
-/// attempt, and no DSN is sent for mail that could not be tried yet. Such items stay in the table,
-/// so each scan resumes where the previous one ended to keep them from blocking others.
+/// attempt, and no DSN is sent for mail that could not be tried yet. Such items stay in the timer
+/// table, so each scan resumes where the previous one ended to keep them from blocking others.
 impl Leader {
     fn run_timers(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let time = self.due_until(cx.now);
-        self.timers_left = false;
+        self.has_more_due_timers = false;
         let mut from = self.timers_from.take();
         // Without delivery nodes, no mail can be attempted and no DSN can be sent.
         let Some(since) = self.availability.since(time) else {
@@ -1819,8 +1853,8 @@ impl Leader {
                 if key.at > time {
                     return;
                 }
-                if self.timers_busy.len() >= CONCURRENT_TIMERS_MAX {
-                    (self.timers_left, self.timers_from) = (true, Some(key));
+                if self.timers_in_progress.len() >= CONCURRENT_TIMERS_MAX {
+                    (self.has_more_due_timers, self.timers_from) = (true, Some(key));
                     return;
                 }
                 self.run_timer(key.item, since, time, cx);
@@ -1840,10 +1874,10 @@ impl Leader {
         time: Timestamp,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        if item.number == ItemId::REPORT {
-            return self.run_report(item.message, false, cx);
+        if item.number == ItemId::DSN_TIMER {
+            return self.start_dsn(item.message, false, cx);
         }
-        if self.timers_busy.contains(&item) {
+        if self.timers_in_progress.contains(&item) {
             return;
         }
         let Some(row) = cx.rows.items().get(&item) else {
@@ -1858,15 +1892,15 @@ impl Leader {
             return;
         }
         let expire = time >= message.expires;
-        let can_receive_dsn = !message.is_report && !message.return_path.is_empty();
+        let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
         let gathers = Leader::batches_dsns(cx.rows);
         if can_receive_dsn && gathers && !expire {
-            return self.run_report(item.message, true, cx);
+            return self.start_dsn(item.message, true, cx);
         }
-        self.timers_busy.insert(item);
+        self.timers_in_progress.insert(item);
         if expire {
             self.log_given_up(item, &row, &message, &[], cx);
-            if message.is_report {
+            if message.is_dsn {
                 log_undeliverable_dsn(item, &message, None);
             }
         }
@@ -1893,19 +1927,20 @@ impl Leader {
         if time < message.expires {
             return false;
         }
-        // Unreachable hosts were tried just now. Any other destination gets an attempt, even one
-        // that is deferring. An item with no attempt in one further lifetime (no node takes its
-        // class) is given up anyway.
+        // If all hosts of the destination were just found unreachable, no further attempt is
+        // needed. Any other destination gets an attempt, even one that is deferring. An item with
+        // no attempt in one further lifetime (no node takes its class) expires anyway.
         let end = message.expires.max(since).plus(policy.lifetime_ms);
         time < end && !self.scheduler.is_unreached_by_all(&row.destination)
     }
 
     /// Whether due timers remain and there is capacity to start them.
     fn wants_timers(&self) -> bool {
-        self.timers_left && self.timers_busy.len() <= TIMERS_REFILL
+        self.has_more_due_timers && self.timers_in_progress.len() <= TIMERS_REFILL
     }
 
-    /// Composes the DSN and proposes the timer once the header block is available.
+    /// Composes the delay notification or expiry bounce once the original message's header is
+    /// available, and proposes it to the log.
     fn timer_with_header(
         &mut self,
         item: ItemId,
@@ -1917,7 +1952,7 @@ impl Leader {
         let (Some(row), Some(message)) =
             (rows.items().get(&item), rows.messages().get(&item.message))
         else {
-            self.timers_busy.remove(&item);
+            self.timers_in_progress.remove(&item);
             return;
         };
         let from = RecipientId { item, number: 0 };
@@ -1936,7 +1971,7 @@ impl Leader {
         } else {
             Reason::Delayed
         };
-        match self.compose(item.message, &message, &open, reason, header, now) {
+        match self.compose_dsn(item.message, &message, &open, reason, header, now) {
             Some((report, data)) => self.propose_timer(item, expire, vec![report], data, cx),
             None => self.propose_timer(item, expire, Vec::new(), Bytes::new(), cx),
         }
@@ -1946,7 +1981,7 @@ impl Leader {
         &mut self,
         item: ItemId,
         expire: bool,
-        reports: Vec<queue::Report>,
+        reports: Vec<queue::QueuedDsn>,
         data: Bytes,
         cx: &mut LeaderContext<'_, R>,
     ) {
@@ -1983,7 +2018,7 @@ impl Leader {
                 id = %item.message,
                 to = %detail.redact(&to),
                 reply = %detail.redact_reply(&reply, &to),
-                tries = row.attempts + row.unreached + u32::from(!results.is_empty()),
+                tries = row.attempts + row.unreached_attempts + u32::from(!results.is_empty()),
                 delay_seconds = waited / 1000,
                 "given up"
             );
@@ -2006,13 +2041,13 @@ impl Leader {
             PendingHeaderRead::Timer(item, _) => item.message,
             PendingHeaderRead::Report(message, _) => *message,
         };
-        let wanted = match returns_whole(message) {
+        let wanted = match returns_full_message(message) {
             true => message.size,
             false => u64::from(message.header_size).min(HEADER_BYTES_MAX),
         };
         if let Some(body) = cx.bodies.get(&id) {
             let header = body.slice(..(wanted as usize).min(body.len()));
-            return self.header_read(pending, &header, cx);
+            return self.on_header_read(pending, &header, cx);
         }
         let mut left = wanted;
         let mut pieces: Vec<BodyPiece> = Vec::new();
@@ -2030,7 +2065,7 @@ impl Leader {
     /// Resumes a pending decision with its header block. An empty header means the read failed, and
     /// the DSN omits it. An earlier leader on this node may have requested the read, so nothing is
     /// decided until this leader is ready.
-    pub fn header_read(
+    pub fn on_header_read(
         &mut self,
         pending: PendingHeaderRead,
         header: &Bytes,
@@ -2040,7 +2075,8 @@ impl Leader {
             PendingHeaderRead::Settle(_, request) if !self.ready => {
                 cx.out.answer_settle(request, SettleOutcome::Busy);
             }
-            // The next scan of timers finds it again.
+            // Drop the request while the leader is not ready. The next timer scan finds the item
+            // again.
             PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) if !self.ready => {}
             PendingHeaderRead::Settle(item, request) => {
                 self.settle_with_header(*item, request, header, cx)
@@ -2049,24 +2085,24 @@ impl Leader {
                 self.timer_with_header(item, expire, header, cx)
             }
             PendingHeaderRead::Report(message, delayed) => {
-                self.report_with_header(message, delayed, header, cx);
+                self.propose_dsn_with_header(message, delayed, header, cx);
             }
         }
     }
 
     /// Composes a DSN and its body. Returns `None` if no DSN may be sent or there are no
     /// recipients.
-    fn compose(
+    fn compose_dsn(
         &mut self,
-        about: Ulid,
+        original_id: Ulid,
         message: &Message,
         recipients: &[DsnRecipient],
         reason: Reason,
         header: &Bytes,
         now: Instant,
-    ) -> Option<(Report, Bytes)> {
+    ) -> Option<(QueuedDsn, Bytes)> {
         let to = message::Mailbox::parse(&message.return_path, true).ok()?;
-        if message.is_report {
+        if message.is_dsn {
             return None;
         }
         // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
@@ -2091,18 +2127,18 @@ impl Leader {
         let (time, offset) = (self.time(now), self.clock_offset());
         let wall_ms = offset.to_wall(time);
         let random = self.rng.random::<u128>();
-        let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), about);
-        let (id_text, queue_id) = (id.to_string(), about.to_string());
+        let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), original_id);
+        let (id_text, queue_id) = (id.to_string(), original_id.to_string());
         let until = (reason == Reason::Delayed).then_some(offset.to_wall(message.expires));
         let reported: Vec<_> = recipients
             .iter()
             .map(|told| {
-                let mut reported = reported(told, reason, until);
+                let mut reported = to_reported_recipient(told, reason, until);
                 reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall(at));
                 reported
             })
             .collect();
-        let (header, content) = match returns_whole(message) && reason == Reason::Failed {
+        let (header, content) = match returns_full_message(message) && reason == Reason::Failed {
             true => {
                 let end = (message.header_size as usize).min(header.len());
                 (&header[..end], Some(&header[end..]))
@@ -2134,13 +2170,13 @@ impl Leader {
         }
         .compose();
         let body = Bytes::from(composed.bytes);
-        let facts = MessageFacts {
+        let facts = MessageEnvelope {
             message: id,
             tenant: tenant.clone(),
             class: class.clone(),
             priority: message.priority,
             return_path: "".into(),
-            items: vec![ItemFacts {
+            items: vec![ItemEnvelope {
                 destination: to.destination(),
                 recipients: vec![message.return_path.clone()],
                 owner: None,
@@ -2167,7 +2203,7 @@ impl Leader {
         metrics::counter!("postroad_reports_total", "kind" => reason.label(recipients))
             .increment(1);
         Some((
-            Report {
+            QueuedDsn {
                 facts,
                 offset: 0,
                 expires: self.policy.retry.expires(time),
@@ -2185,22 +2221,22 @@ impl Leader {
 impl Leader {
     /// Whether the active state machine version batches DSNs.
     fn batches_dsns(rows: &impl ShardRows) -> bool {
-        rows.shard().version_in_force() >= version::GATHERED_REPORTS
+        rows.shard().active_version() >= version::BATCHED_DSNS
     }
 
     /// Starts a DSN for a message's ended recipients or, if `delayed`, for its delayed ones.
-    fn run_report(&mut self, id: Ulid, delayed: bool, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn start_dsn(&mut self, id: Ulid, delayed: bool, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let Some(message) = cx.rows.messages().get(&id) else {
             return;
         };
         // One DSN at a time per message. The next one covers the remainder.
-        if self.timers_busy.insert(report_timer_id(id)) {
+        if self.timers_in_progress.insert(report_timer_id(id)) {
             self.with_header(PendingHeaderRead::Report(id, delayed), &message, cx);
         }
     }
 
     /// Composes and proposes the DSN once the message's header block is available.
-    fn report_with_header(
+    fn propose_dsn_with_header(
         &mut self,
         id: Ulid,
         delayed: bool,
@@ -2208,7 +2244,7 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let Some(message) = cx.rows.messages().get(&id) else {
-            self.timers_busy.remove(&report_timer_id(id));
+            self.timers_in_progress.remove(&report_timer_id(id));
             return;
         };
         let batch = match delayed {
@@ -2216,11 +2252,11 @@ impl Leader {
             false => collect_ended(id, &message, cx.rows),
         };
         if batch.items.is_empty() {
-            self.timers_busy.remove(&report_timer_id(id));
+            self.timers_in_progress.remove(&report_timer_id(id));
             return;
         }
-        let (reports, data) = self.compose_all(id, &message, &batch, header, cx.now);
-        let command = Command::Report(MessageReport {
+        let (reports, data) = self.compose_batch_dsns(id, &message, &batch, header, cx.now);
+        let command = Command::Report(MessageDsnCommand {
             message: id,
             delayed,
             items: batch.items,
@@ -2229,27 +2265,27 @@ impl Leader {
         self.propose(command, data, Waiter::Timer(report_timer_id(id)), cx);
     }
 
-    fn compose_all(
+    fn compose_batch_dsns(
         &mut self,
         id: Ulid,
         message: &Message,
         batch: &DsnBatch,
         header: &Bytes,
         now: Instant,
-    ) -> (Vec<queue::Report>, Bytes) {
+    ) -> (Vec<queue::QueuedDsn>, Bytes) {
         let (mut reports, mut data) = (Vec::new(), BytesMut::new());
         for (recipients, reason) in [
             (&batch.failed, Reason::Failed),
             (&batch.relayed, Reason::Relayed),
-            (&batch.late, Reason::Delayed),
+            (&batch.delayed, Reason::Delayed),
         ] {
-            let composed = self.compose(id, message, recipients, reason, header, now);
+            let composed = self.compose_dsn(id, message, recipients, reason, header, now);
             let Some((report, body)) = composed.filter(|_| !planted(Bug::FailsSilently)) else {
                 continue;
             };
             let offset = data.len() as u64;
             data.extend_from_slice(&body);
-            reports.push(queue::Report { offset, ..report });
+            reports.push(queue::QueuedDsn { offset, ..report });
         }
         (reports, data.freeze())
     }
@@ -2283,10 +2319,10 @@ impl Leader {
             }
             // The entry marks whole items. An item that does not fit stays due, and the next notice
             // names it.
-            if batch.late.len() + late.len() > REPORTED_MAX {
+            if batch.delayed.len() + late.len() > DSN_RECIPIENTS_MAX {
                 break;
             }
-            batch.late.extend(late);
+            batch.delayed.extend(late);
             let number = item.number;
             let recipients = Vec::new();
             batch.items.push(ReportedItem { number, recipients });
@@ -2324,9 +2360,9 @@ impl Leader {
             .filter_map(item_id)
             .collect();
         if matches!(action, AdminAction::Retry | AdminAction::Release) {
-            self.try_now(&items, cx);
+            self.clear_backoff(&items, cx);
         }
-        let command = Command::Admin(Admin {
+        let command = Command::Admin(AdminItemsCommand {
             action,
             items,
             actor: truncate_utf8(&request.actor, ACTOR_BYTES_MAX).into(),
@@ -2335,9 +2371,9 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Admin(id), cx);
     }
 
-    /// Asks the node that leased an item to release it if a hold or drop is pending, so that the
-    /// action takes effect.
-    fn withdraw_if_marked(&self, item: ItemId, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    /// If a hold or drop is pending for a leased item, asks its delivery node to release the lease
+    /// so that the action takes effect.
+    fn withdraw_if_action_pending(&self, item: ItemId, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let marked = cx
             .rows
             .items()
@@ -2354,10 +2390,10 @@ impl Leader {
         }
     }
 
-    /// Makes deferred items due now because the delivery node has obtained what they lacked, such
-    /// as one of this relay's passwords. The request may overtake an item's settle, so it also
-    /// covers items still leased to that node. Destination pauses are unaffected, since the request
-    /// says nothing about the host.
+    /// Makes deferred items due now because the delivery node has obtained something they needed,
+    /// such as a smart host password. The request may overtake an item's delivery result, so it
+    /// also covers items still leased to that node. Destination pauses are unaffected, since the
+    /// request carries no information about the host.
     fn retry(
         &mut self,
         id: StreamId,
@@ -2383,7 +2419,7 @@ impl Leader {
             return;
         }
         self.prepare_immediate_retry(&items, cx);
-        let command = Command::Admin(Admin {
+        let command = Command::Admin(AdminItemsCommand {
             action: AdminAction::Retry,
             items,
             actor: truncate_utf8(&actor, ACTOR_BYTES_MAX).into(),
@@ -2406,7 +2442,7 @@ impl Leader {
         if page.is_empty() {
             return;
         }
-        let command = Command::Admin(Admin {
+        let command = Command::Admin(AdminItemsCommand {
             action: AdminAction::Retry,
             items: page.into_iter().map(|(id, _)| id).collect(),
             actor: "".into(),
@@ -2415,8 +2451,8 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Internal, cx);
     }
 
-    /// Prepares for an entry that makes these items due. Pending settles must precede that entry in
-    /// the log, and future settles must not set a later time.
+    /// Prepares for a log entry that makes these items due. Pending delivery results must precede
+    /// that entry in the log, and results still to come must not set a later retry time.
     fn prepare_immediate_retry(
         &mut self,
         items: &[ItemId],
@@ -2434,7 +2470,7 @@ impl Leader {
 
     /// Clears everything that would delay these items: leader postponements and delivery nodes'
     /// connection backoff. The nodes are notified before they get the items, on the same streams.
-    fn try_now(&mut self, items: &[ItemId], cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn clear_backoff(&mut self, items: &[ItemId], cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.prepare_immediate_retry(items, cx);
         let rows = items.iter().filter_map(|item| cx.rows.items().get(item));
         let destinations: BTreeSet<_> = rows.map(|row| row.destination.clone()).collect();
@@ -2453,7 +2489,9 @@ impl Leader {
 /// A restarted delivery node names the message that it crashed on. That message is held, and the
 /// other items that the node had leased are not charged with a lost attempt.
 impl Leader {
-    /// Call it before `open` is proposed, so that the hold takes effect when the old leases end.
+    /// Proposes a hold on the message that crashed a delivery node, and adds the node's other
+    /// leased items to `open` so they are not charged a lost attempt. Call this before `open` is
+    /// proposed, so that the hold takes effect when the old leases end.
     fn hold_after_crash(
         &mut self,
         message: Ulid,
@@ -2461,7 +2499,11 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         // The node's journal has survived, so only the items that it lists can have been sent.
-        let listed: BTreeSet<_> = open.past_dot.iter().chain(&open.handed_back).collect();
+        let listed: BTreeSet<_> = open
+            .final_dot_sent
+            .iter()
+            .chain(&open.handed_back)
+            .collect();
         let mut others = leased_to_node(open, cx.rows);
         others.retain(|item| item.message != message && !listed.contains(item));
         others.truncate(LISTED_ITEMS_MAX.saturating_sub(listed.len()));
@@ -2471,7 +2513,8 @@ impl Leader {
         let first = ItemId { message, number: 0 };
         let mut items = cx.rows.items().range(Some(&first), ACT_ITEMS_MAX);
         items.retain(|(id, _)| id.message == message);
-        // The message is in another shard, or has since been released or attempted successfully.
+        // No item has a lost attempt, so there is nothing to hold: the message is in another shard,
+        // or has since been released or attempted successfully.
         if items.iter().all(|(_, item)| item.lost_attempts == 0) {
             return;
         }
@@ -2481,7 +2524,7 @@ impl Leader {
             "{CRASH_HOLD_REASON}; it is put on hold. Inspect it with `postroad queue show`, then drop or \
              release it"
         );
-        let hold = Command::Admin(Admin {
+        let hold = Command::Admin(AdminItemsCommand {
             action: AdminAction::Hold,
             items: items.into_iter().map(|(id, _)| id).collect(),
             actor: open.node.clone(),
@@ -2491,7 +2534,8 @@ impl Leader {
     }
 }
 
-/// Proposes record writes and the removal of expired records.
+/// Proposes writes of key-value records (suppressions, webhook cursors) and the removal of expired
+/// ones.
 impl Leader {
     /// Proposes a validated batch. `full` means too many of the shard's disks are full. Records can
     /// then still be deleted and replaced, so that users can free space and webhooks keep their
@@ -2527,7 +2571,7 @@ impl Leader {
         if !self.ready {
             return Some(records_retry_answer(""));
         }
-        let (shard, in_force) = (self.shard, rows.shard().version_in_force());
+        let (shard, in_force) = (self.shard, rows.shard().active_version());
         if in_force < RECORDS && !planted(Bug::RecordsEarly) {
             let text = format!(
                 "suppressions, webhooks and late bounces need version {RECORDS} of the stored format, and shard {shard} has \
@@ -2559,18 +2603,20 @@ impl Leader {
 
 /// Applies a delivery node's flow control hints to the scheduler.
 impl Leader {
-    /// Applies a node's hint to one of this shard's lease sessions.
-    pub fn hint(&mut self, session: LeaseSessionId, hint: &Hint, now: Instant) {
+    /// Applies a delivery node's flow-control hint to one of this shard's lease sessions.
+    pub fn apply_hint(&mut self, session: LeaseSessionId, hint: &FlowControlHint, now: Instant) {
         match hint {
-            Hint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
-            Hint::Window(destination, items) => self.scheduler.window(session, destination, *items),
-            Hint::Busy {
+            FlowControlHint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
+            FlowControlHint::Window(destination, items) => {
+                self.scheduler.set_window(session, destination, *items)
+            }
+            FlowControlHint::Busy {
                 destination,
                 for_ms,
                 is_reachable,
-                why,
+                reason: why,
             } => {
-                self.busy(session, destination, *for_ms, now);
+                self.pause_destination(session, destination, *for_ms, now);
                 if *is_reachable {
                     self.scheduler.mark_reachable(session, destination);
                 }
@@ -2578,10 +2624,14 @@ impl Leader {
                     self.scheduler.set_busy_reason(session, destination, why);
                 }
             }
-            Hint::Park {
+            FlowControlHint::Park {
                 lane, for_ms: 0, ..
             } => self.scheduler.unpark(session, lane),
-            Hint::Park { lane, for_ms, why } => {
+            FlowControlHint::Park {
+                lane,
+                for_ms,
+                reason: why,
+            } => {
                 let until = self.time(now).plus(u64::from(*for_ms));
                 self.scheduler.park(session, lane, until, why.clone());
             }
@@ -2589,7 +2639,7 @@ impl Leader {
     }
 
     /// Stops leasing a destination's items to a session for `for_ms`, while its node backs off.
-    pub(super) fn busy(
+    pub(super) fn pause_destination(
         &mut self,
         session: LeaseSessionId,
         destination: &Destination,
@@ -2605,8 +2655,8 @@ impl Leader {
         self.scheduler.destination_pause(destination)
     }
 
-    /// If the item's destination or lane is paused for all delivery nodes, returns until when and
-    /// why.
+    /// If the item's destination, or its tenant's mail of that class to the destination, is paused
+    /// for all delivery nodes, returns the pause's end time and reason.
     pub fn item_pause(&self, item: &Item, message: &Message) -> Option<(Timestamp, Arc<str>)> {
         self.scheduler.lane_pause(&item.lane(message))
     }
@@ -2631,9 +2681,9 @@ impl Leader {
 
     /// Compares the wall clocks of this node and of the other voters with the leader's wall time.
     pub fn check_clock(&mut self, own_ms: u64, others: &[u64], now: Instant) {
-        self.clock.next_check = now + CHECK_INTERVAL;
+        self.clock.next_check = now + CLOCK_CHECK_INTERVAL;
         let (group, before_ms) = (self.group, self.wall_ms(now));
-        self.clock.follow(own_ms, others, now);
+        self.clock.update_offset(own_ms, others, now);
         let used_ms = self.wall_ms(now);
         if used_ms != before_ms {
             tracing::warn!(
@@ -2659,7 +2709,8 @@ impl Leader {
         }
     }
 
-    /// Sets cluster time once the rows are complete; older rows would show a gap that is not real.
+    /// Resumes cluster time from the shard's last log entry. Call only once all earlier entries are
+    /// applied, because older state would make it look as if more time had passed between terms.
     fn resume_clock(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let (previous, stored) = (cx.rows.shard().time, ClockOffset::stored(cx.rows));
         self.clock.resume(previous, stored, cx.now);
@@ -2673,7 +2724,7 @@ impl Leader {
         let (last_ms, wall_ms) = (stored.to_wall(previous), self.wall_ms(cx.now));
         let (group, seconds) = (self.group, seconds_between(last_ms, wall_ms));
         let counted_ms = self.time(cx.now).0 - previous.0;
-        if wall_ms > last_ms.saturating_add(counted_ms + GAP_LOGGED_MS) {
+        if wall_ms > last_ms.saturating_add(counted_ms + TERM_GAP_LOG_THRESHOLD_MS) {
             tracing::warn!(
                 group,
                 seconds,
@@ -2681,7 +2732,7 @@ impl Leader {
                  expires because of it. If it was not stopped for so long, check the clock (NTP)"
             );
             self.retry_from = Some(FIRST_ITEM);
-        } else if wall_ms > last_ms.saturating_add(GAP_LOGGED_MS) {
+        } else if wall_ms > last_ms.saturating_add(TERM_GAP_LOG_THRESHOLD_MS) {
             tracing::info!(
                 group,
                 seconds,
@@ -2697,12 +2748,13 @@ impl Leader {
         }
     }
 
-    /// Stores the offset for the next leader if it has changed. A disputed one is not stored: the
-    /// next leader would count its error as elapsed time.
+    /// Stores the clock offset for the next leader if it has changed. The offset is not stored
+    /// while the voters' clocks have no majority, because the next leader would count its error as
+    /// elapsed time.
     fn store_clock_offset(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let offset = self.clock.offset;
         if self.clock.is_disputed
-            || cx.rows.shard().version_in_force() < RECORDS
+            || cx.rows.shard().active_version() < RECORDS
             || ClockOffset::stored(cx.rows) == offset
         {
             return;
@@ -2722,48 +2774,52 @@ impl Leader {
 
 /// State machine maintenance by the leader: raising the version and comparing replicas.
 impl Leader {
-    /// Proposes a newer state machine version once every voter supports it. `members_know` is the
-    /// newest version they all support. A duplicate entry is harmless.
-    fn raise_version(&mut self, members_know: u32, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let in_force = cx.rows.shard().version_in_force();
-        let members_know = match planted(Bug::VersionEarly) {
+    /// Proposes a newer state machine version once every voter supports it. `supported_version` is
+    /// the newest version they all support. A duplicate entry is harmless.
+    fn raise_version(
+        &mut self,
+        supported_version: u32,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
+        let in_force = cx.rows.shard().active_version();
+        let supported_version = match planted(Bug::VersionEarly) {
             true => queue::version::NEWEST,
-            false => members_know,
+            false => supported_version,
         };
-        if members_know > in_force {
+        if supported_version > in_force {
             tracing::debug!(
                 group = self.group,
                 in_force,
-                members_know,
+                members_know = supported_version,
                 "every voter's program knows a newer state machine"
             );
             let command = Command::SetVersion {
-                version: members_know,
+                version: supported_version,
             };
             self.propose(command, Bytes::new(), Waiter::Internal, cx);
         }
     }
 
-    /// Proposes the next digest of the pass if it is due.
+    /// Proposes the next digest of the replica consistency check, if one is due.
     fn compare_replicas(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let command = Command::VerifyDigest {
-            from: self.pass.from.as_slice().into(),
+            from: self.digest_pass.from.as_slice().into(),
             rows: DIGEST_ROWS,
         };
-        let known = cx.rows.shard().version_in_force() >= command.min_version();
-        if known && !self.pass.in_flight && cx.now >= self.pass.next_at {
-            self.pass.in_flight = true;
+        let known = cx.rows.shard().active_version() >= command.min_version();
+        if known && !self.digest_pass.in_flight && cx.now >= self.digest_pass.next_at {
+            self.digest_pass.in_flight = true;
             self.propose(command, Bytes::new(), Waiter::Digest, cx);
         }
     }
 
-    /// Records that a digest was computed. The next one starts at `next`, which is empty if the
-    /// pass is complete.
-    pub fn digested(&mut self, next: &[u8], now: Instant) {
-        self.pass.from = next.to_vec();
-        self.pass.next_at = now
+    /// Records that a digest for the replica consistency check was computed. The next digest starts
+    /// at key `next`, which is empty once all rows are covered.
+    pub fn on_digest_computed(&mut self, next: &[u8], now: Instant) {
+        self.digest_pass.from = next.to_vec();
+        self.digest_pass.next_at = now
             + if next.is_empty() {
-                PASS_PAUSE
+                DIGEST_PASS_INTERVAL
             } else {
                 DIGEST_PAUSE
             };
@@ -2772,22 +2828,22 @@ impl Leader {
 
 /// Completes the work that waits on a proposal, when its entry is applied or the proposal fails.
 impl Leader {
-    /// Completes a waiter whose entry was applied.
-    fn answer(
+    /// Completes the request or internal work that was waiting for a log entry to be applied.
+    fn complete_waiter(
         &mut self,
         waiter: Waiter,
         effects: &[Effect],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match waiter {
-            Waiter::AnsweredAtCommit(_, reserved) => self.grants.applied(reserved),
+            Waiter::AnsweredAtCommit(_, reserved) => self.grants.refund_unspent(reserved),
             Waiter::Internal | Waiter::Expire(_) => {}
-            Waiter::Digest => self.pass.in_flight = false,
-            Waiter::TakeBack(settle) => {
-                self.taken_back.remove(&(settle.item, settle.token));
+            Waiter::Digest => self.digest_pass.in_flight = false,
+            Waiter::RevokeLease(settle) => {
+                self.revoking_leases.remove(&(settle.item, settle.token));
             }
             Waiter::Append(request, _, reserved) => {
-                self.grants.applied(reserved);
+                self.grants.refund_unspent(reserved);
                 cx.out.answer_append(request, append_outcome(effects));
             }
             Waiter::Chunk(request) => {
@@ -2796,16 +2852,16 @@ impl Leader {
             }
             Waiter::Settle(requests) => answer_settles(requests, effects, cx.out),
             Waiter::Open(stream, sequence) => {
-                self.opened(stream, sequence, effects, cx);
+                self.on_session_opened(stream, sequence, effects, cx);
             }
-            Waiter::Window(keepalives, reserved) => {
-                self.grants.applied(reserved);
-                self.kept_alive(&keepalives, effects, cx);
+            Waiter::LeaseBatch(keepalives, reserved) => {
+                self.grants.refund_unspent(reserved);
+                self.acknowledge_keepalives(&keepalives, effects, cx);
             }
             Waiter::Admin(request) => {
                 let outcome = act_response(effects);
                 for item in outcome.marked_items.iter().filter_map(item_id) {
-                    self.withdraw_if_marked(item, cx);
+                    self.withdraw_if_action_pending(item, cx);
                 }
                 cx.out.answers.push((request, Answer::Act(outcome)));
             }
@@ -2814,13 +2870,14 @@ impl Leader {
                 cx.out.answers.push((request, answer));
             }
             Waiter::Timer(item) => {
-                self.timers_busy.remove(&item);
+                self.timers_in_progress.remove(&item);
             }
         }
     }
 
-    /// Fails a waiter whose entry was not written or has an unknown outcome.
-    fn fail(
+    /// Fails the request or internal work that was waiting for a log entry that was not written or
+    /// has an unknown outcome.
+    fn fail_waiter(
         &mut self,
         waiter: Waiter,
         failure: ProposalFailure,
@@ -2865,15 +2922,15 @@ impl Leader {
                 let failed = v1::lease_event::What::NotOpened(failed);
                 out.event(stream, self.shard, failed);
             }
-            // The next scan proposes it again.
+            // Nothing to do: the next periodic scan proposes the command again.
             Waiter::Internal => {}
             // Retry in the next scan, or the item would stay leased until its deadline.
-            Waiter::TakeBack(settle) => self.to_take_back.push(*settle),
-            Waiter::Digest => self.pass.in_flight = false,
+            Waiter::RevokeLease(settle) => self.failed_revocations.push(*settle),
+            Waiter::Digest => self.digest_pass.in_flight = false,
             // Roll back the batch's grants. The nodes resend their keepalives.
-            Waiter::Window(_, reserved) => self.grants.roll_back(reserved, &mut self.scheduler),
+            Waiter::LeaseBatch(_, reserved) => self.grants.roll_back(reserved, &mut self.scheduler),
             Waiter::Timer(item) => {
-                self.timers_busy.remove(&item);
+                self.timers_in_progress.remove(&item);
             }
             Waiter::Records(request) => {
                 let answer = records_retry_answer(leader_address);
@@ -2897,7 +2954,7 @@ impl Leader {
     }
 }
 
-/// The settles of one entry.
+/// The delivery results collected for one Raft log entry.
 #[derive(Default)]
 struct SettleBatch {
     items: Vec<SettleItem>,
@@ -2905,7 +2962,7 @@ struct SettleBatch {
     /// The concatenated DSN bodies.
     data: BytesMut,
     /// Approximate size of the results, in bytes.
-    results: usize,
+    result_bytes: usize,
 }
 
 impl SettleBatch {
@@ -2914,15 +2971,15 @@ impl SettleBatch {
             r.offset += self.data.len() as u64;
         }
         self.data.extend_from_slice(report);
-        self.results += item.results.iter().map(result_bytes).sum::<usize>();
+        self.result_bytes += item.results.iter().map(result_bytes).sum::<usize>();
         self.items.push(item);
         self.requests.push(request);
     }
 
     fn is_full(&self) -> bool {
         self.items.len() >= SETTLES_PER_ENTRY_MAX
-            || self.data.len() >= REPORT_BYTES_MAX
-            || self.results >= RESULT_BYTES_MAX
+            || self.data.len() >= DSN_BYTES_PER_ENTRY_MAX
+            || self.result_bytes >= RESULT_BYTES_MAX
     }
 }
 
@@ -2934,10 +2991,11 @@ struct DsnBatch {
     failed: Vec<DsnRecipient>,
     /// Recipients relayed to a server that will not send a DSN.
     relayed: Vec<DsnRecipient>,
-    late: Vec<DsnRecipient>,
+    delayed: Vec<DsnRecipient>,
 }
 
-/// Progress of the replica comparison. A new leader starts at the first row.
+/// Progress of the replica consistency check, which compares digests of the state rows. A new
+/// leader starts at the first row.
 struct DigestPass {
     from: Vec<u8>,
     next_at: Instant,
@@ -2948,7 +3006,7 @@ impl DigestPass {
     pub(super) fn new(now: Instant) -> DigestPass {
         DigestPass {
             from: Vec::new(),
-            next_at: now + FIRST_PASS_DELAY,
+            next_at: now + FIRST_DIGEST_PASS_DELAY,
             in_flight: false,
         }
     }
@@ -2956,7 +3014,7 @@ impl DigestPass {
 
 /// Returns the outcome of an applied Append for a chunked message.
 pub(super) fn append_outcome(effects: &[Effect]) -> AppendOutcome {
-    let of = |effect: &Effect| match effect {
+    let outcome_of = |effect: &Effect| match effect {
         Effect::Created { .. } => Some(AppendOutcome::Created),
         Effect::AlreadyQueued { .. } => Some(AppendOutcome::AlreadyQueued),
         Effect::Conflict { .. } => Some(AppendOutcome::Conflict),
@@ -2965,7 +3023,7 @@ pub(super) fn append_outcome(effects: &[Effect]) -> AppendOutcome {
     };
     effects
         .iter()
-        .find_map(of)
+        .find_map(outcome_of)
         .unwrap_or(AppendOutcome::Unknown)
 }
 
@@ -3002,8 +3060,8 @@ fn open_recipients(
         .collect()
 }
 
-/// Returns the log locations of a body's extents. Missing ones are omitted, so the read comes up
-/// short and reports it.
+/// Returns the Raft log locations of a body's extents. Missing extents are omitted, so the read
+/// returns too few bytes and fails.
 fn body_pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<BodyPiece> {
     let at = |e: &queue::Extent| {
         Some(BodyPiece {
@@ -3055,8 +3113,8 @@ fn result_bytes(result: &RecipientResult) -> usize {
     64 + result.text.len() + result.enhanced.len() + result.remote_host.len()
 }
 
-/// Returns the recipients that this settle fails: those rejected by a reply and, on give-up, all
-/// unfinished ones.
+/// Returns the recipients that fail permanently with this delivery result: those rejected by a
+/// reply and, if the item is given up, all unfinished ones.
 fn failed_recipients(
     item: &SettleItem,
     row: &queue::Item,
@@ -3141,7 +3199,7 @@ fn last_replies(
 /// Collects the ended recipients not yet reported to the sender.
 fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnBatch {
     let mut batch = DsnBatch::default();
-    let mut left = REPORTED_MAX;
+    let mut left = DSN_RECIPIENTS_MAX;
     for (item, row) in items_of(id, message, rows) {
         if row.unreported == 0 || left == 0 {
             continue;
@@ -3197,7 +3255,7 @@ fn recipients_of(
 
 /// Returns the pseudo item ID that represents a message's DSN among the timers in progress.
 fn report_timer_id(message: Ulid) -> ItemId {
-    let number = ItemId::REPORT;
+    let number = ItemId::DSN_TIMER;
     ItemId { message, number }
 }
 
@@ -3210,7 +3268,11 @@ fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
 fn act_response(effects: &[Effect]) -> v1::ActResponse {
     let mut response = v1::ActResponse::default();
     for effect in effects {
-        let Effect::Administered { item, done } = effect else {
+        let Effect::Administered {
+            item,
+            outcome: done,
+        } = effect
+        else {
             continue;
         };
         match done {
@@ -3225,7 +3287,7 @@ fn act_response(effects: &[Effect]) -> v1::ActResponse {
     response
 }
 
-/// The items of the lease sessions that `open` supersedes.
+/// Returns the items leased to the node's earlier sessions, which `open` supersedes.
 fn leased_to_node(open: &OpenSession, rows: &mut impl ShardRows) -> Vec<ItemId> {
     let mut items = Vec::new();
     for (session, row) in rows.sessions().range(None, SESSIONS_MAX) {
@@ -3240,7 +3302,7 @@ fn leased_to_node(open: &OpenSession, rows: &mut impl ShardRows) -> Vec<ItemId> 
     items
 }
 
-/// Builds the response for an applied batch.
+/// Builds the response for an applied batch of record writes.
 fn records_answer(shard: u32, effects: &[Effect]) -> Answer {
     let outcome = effects.iter().find_map(|effect| match effect {
         Effect::Records { outcome, .. } => Some(*outcome),
@@ -3263,7 +3325,7 @@ fn records_answer(shard: u32, effects: &[Effect]) -> Answer {
     }
 }
 
-/// Makes the client repeat its request, at `leader_address` unless that is empty.
+/// Builds a Records response that makes the client retry, at `leader_address` unless that is empty.
 fn records_retry_answer(leader_address: &str) -> Answer {
     let leader_address = leader_address.to_owned();
     Answer::Records(v1::WriteRecordsResponse {

@@ -13,13 +13,13 @@ mod chunks;
 mod clock;
 mod context;
 mod depth;
+mod dsn;
 mod grants;
 mod hints;
 mod leader;
-mod out;
+mod output;
 pub mod placement;
 mod planted;
-mod report;
 mod request;
 mod rows;
 mod streams;
@@ -29,18 +29,18 @@ mod waiter;
 pub use bodies::BodyCache;
 pub use clock::{ClockOffset, WALL_TOLERANCE};
 pub use context::{Environment, LeaderContext};
-pub use hints::{Hint, RouteAction};
+pub use dsn::PendingHeaderRead;
+pub use hints::{FlowControlHint, RouteAction};
 pub use leader::{
     ACT_ITEMS_MAX, BATCH_WINDOW, Leader, LeaderConfig, Policy, SETTLE_WAIT, item_id, item_ref,
 };
-pub use out::{Answer, LeaderOutput};
+pub use output::{Answer, LeaderOutput};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use report::PendingHeaderRead;
 pub use request::{
     AppendKind, AppendRequestError, BodyPiece, GroupOrder, HandoutId, HandoutReason, Outgoing,
     ProposalFailure, ReportSettings, RequestId, StreamId, Ticket, UnreadableBody,
 };
 pub use rows::ShardRows;
-pub use streams::{LeaseStream, Streams};
+pub use streams::{LeaseStream, LeaseStreams};
 pub use upgrade::{KnownVersions, UpgradeChoice, UpgradeGate, UpgradeStatus};

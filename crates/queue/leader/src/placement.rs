@@ -1,6 +1,6 @@
-//! The placement controller. The control group's leader observes nodes and moves replicas, and each
-//! node acts on the resulting orders. Uses no threads, clock or I/O; driven by `runtime/control`,
-//! `runtime/state` and the simulator.
+//! The placement controller. The control group's leader observes the queue nodes and decides where
+//! replicas live, and each node acts on the resulting orders. Uses no threads, clock or I/O; driven
+//! by `runtime/control`, `runtime/state` and the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,22 +19,24 @@ use crate::GroupOrder;
 /// Maximum groups changing membership at once. Each move copies a replica, so more would slow both
 /// the moves and mail.
 const CONCURRENT_MOVES_MAX: usize = 4;
-/// How long a new leader observes before moving anything. Every node reports twice in this time.
+/// How long a new control group leader observes the nodes before moving any replica. Every node
+/// reports twice in this time.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// How long a node's report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 /// A node that is silent this long gets no new replicas. It keeps its existing ones until it is
 /// removed.
 pub const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
-/// A move to a node that is silent this long is redirected. Longer than a restart, and short
-/// compared to copying the replica again.
-const TARGET_LOST: Duration = Duration::from_secs(60);
-/// How long membership must match the placement before removed replicas are destroyed. By then
-/// every voter knows of the commit and needs no vote from a departed one.
+/// A replica move to a node that has been silent this long is redirected to another node. Longer
+/// than a restart, and short compared to copying the replica again.
+const MOVE_TARGET_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a Raft group's membership must match its placement before removed replicas are
+/// destroyed. By then every voter knows of the commit and needs no vote from a departed one.
 const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
-/// A removed node that is silent this long is forgotten. Its disk is lost or it was stopped.
-const GONE_AFTER: Duration = Duration::from_secs(5);
-/// How long a forgotten node keeps being notified of its removal.
+/// A node that is being removed and has been silent this long is dropped from the cluster state.
+/// Its disk is lost or it was stopped.
+const LEAVING_NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that was dropped from the cluster state keeps being notified of its removal.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Identifies a pending proposal, to avoid proposing it twice.
@@ -53,7 +55,7 @@ pub enum ProposalKind {
     /// Forgets a removed node that has no replicas left.
     Forget(u64),
     /// Ends a node's leadership pause.
-    EndRest(u64),
+    EndLeadershipPause(u64),
 }
 
 /// The last report received from a node.
@@ -81,9 +83,11 @@ pub struct PlacementController {
     pub last_report: BTreeMap<u64, NodeReport>,
     /// Why a node was unreachable or rejected the request.
     pub errors: BTreeMap<u64, String>,
-    /// For groups whose members match their placement: its version, and since when.
-    agree: BTreeMap<u32, (u64, Instant)>,
-    /// The placement version seen as settled, per group. Never reverted.
+    /// For each Raft group whose members currently match its placement: the placement version, and
+    /// since when they have matched.
+    matching_since: BTreeMap<u32, (u64, Instant)>,
+    /// For each Raft group, the placement version that its members have matched long enough to
+    /// count as stable. Never reverted.
     settled: BTreeMap<u32, u64>,
     /// Recently forgotten nodes, with their address and the time.
     forgotten: BTreeMap<u64, (String, Instant)>,
@@ -96,7 +100,7 @@ impl PlacementController {
             since: now,
             last_report: BTreeMap::new(),
             errors: BTreeMap::new(),
-            agree: BTreeMap::new(),
+            matching_since: BTreeMap::new(),
             settled: BTreeMap::new(),
             forgotten: BTreeMap::new(),
         }
@@ -120,7 +124,7 @@ impl PlacementController {
     }
 
     /// Returns each node's self-reported details.
-    pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
+    pub fn reported_nodes(&self) -> BTreeMap<u64, NodeRow> {
         let rows = self
             .last_report
             .values()
@@ -137,7 +141,7 @@ impl PlacementController {
         now: Instant,
     ) -> (u32, Vec<String>) {
         let (mut all, mut behind) = (own, Vec::new());
-        let known = state.nodes.keys().chain(&state.expected);
+        let known = state.nodes.keys().chain(&state.unannounced_nodes);
         for node in known.chain(&state.joining) {
             let last_report = self.last_report.get(node);
             let Some(last_report) =
@@ -185,7 +189,7 @@ impl PlacementController {
     }
 
     /// Returns the time since a node's last report, or `None` if it never reported.
-    pub fn silence(&self, node: u64, now: Instant) -> Option<Duration> {
+    pub fn time_since_last_report(&self, node: u64, now: Instant) -> Option<Duration> {
         let last_report = self.last_report.get(&node)?;
         Some(now.saturating_duration_since(last_report.at))
     }
@@ -193,16 +197,18 @@ impl PlacementController {
     /// Returns a lower bound on how long a node has been silent. If it never reported, this is the
     /// time since observation started.
     pub fn silent_for(&self, node: u64, now: Instant) -> Duration {
-        let looked = now.saturating_duration_since(self.since);
-        self.silence(node, now).unwrap_or(looked)
+        let observed_for = now.saturating_duration_since(self.since);
+        self.time_since_last_report(node, now)
+            .unwrap_or(observed_for)
     }
 
     fn is_responsive(&self, node: u64, now: Instant) -> bool {
-        self.silence(node, now)
+        self.time_since_last_report(node, now)
             .is_some_and(|silence| silence < UNRESPONSIVE_AFTER)
     }
 
-    /// Updates which groups have settled on their placement.
+    /// Records which Raft groups' members have matched their placement long enough to count as
+    /// stable.
     pub fn update_settled(&mut self, state: &ControlState, now: Instant) {
         for (id, placement) in &state.groups {
             if self.is_settled(*id, placement) {
@@ -213,7 +219,10 @@ impl PlacementController {
                 .map(|(_, replica)| matches_placement(replica, placement));
             match matches {
                 Some(true) => {
-                    let agree = self.agree.entry(*id).or_insert((placement.version, now));
+                    let agree = self
+                        .matching_since
+                        .entry(*id)
+                        .or_insert((placement.version, now));
                     if agree.0 != placement.version {
                         *agree = (placement.version, now);
                     }
@@ -222,7 +231,7 @@ impl PlacementController {
                     }
                 }
                 Some(false) => {
-                    self.agree.remove(id);
+                    self.matching_since.remove(id);
                 }
                 None => {}
             }
@@ -255,9 +264,14 @@ impl PlacementController {
     }
 
     /// Whether a move must be reverted because a target is leaving or dead.
-    fn is_target_lost(&self, way: &MoveInProgress, map: &PlacementMap, now: Instant) -> bool {
-        way.targets.iter().any(|node| {
-            self.silent_for(*node, now) >= TARGET_LOST
+    fn is_target_lost(
+        &self,
+        current_move: &MoveInProgress,
+        map: &PlacementMap,
+        now: Instant,
+    ) -> bool {
+        current_move.targets.iter().any(|node| {
+            self.silent_for(*node, now) >= MOVE_TARGET_TIMEOUT
                 || map.nodes.get(node).is_none_or(|node| !node.can_host)
         })
     }
@@ -270,7 +284,7 @@ impl PlacementController {
 
     /// Returns the next commands to propose. `pending` tells which are already proposed. `wall_ms`
     /// is the wall clock in ms since the Unix epoch.
-    pub fn moves(
+    pub fn next_commands(
         &mut self,
         state: &ControlState,
         pending: &dyn Fn(ProposalKind) -> bool,
@@ -280,9 +294,9 @@ impl PlacementController {
         if !self.is_warmed_up(now) {
             return Vec::new();
         }
-        let mut commands = self.forget(state, now);
+        let mut commands = self.forget_removed_nodes(state, now);
         commands.extend(self.end_leadership_pauses(state, wall_ms));
-        let mut map = state.map();
+        let mut map = state.placement_map();
         for (id, node) in &mut map.nodes {
             node.accepts_replicas = self.accepts_replicas(*id, now);
         }
@@ -296,25 +310,26 @@ impl PlacementController {
             if self.is_settled(*id, placement) && !proposed {
                 continue;
             }
-            let way = self.move_in_progress(*id, placement, now);
+            let current_move = self.move_in_progress(*id, placement, now);
             if !proposed
-                && let Some(way) = &way
-                && self.is_target_lost(way, &map, now)
+                && let Some(current_move) = &current_move
+                && self.is_target_lost(current_move, &map, now)
             {
                 // Revert to the current voters, from which the planner finds another move.
                 if let Some(group) = map.groups.get_mut(id) {
-                    group.voters = way.voters.clone();
+                    group.voters = current_move.voters.clone();
                 }
                 moved.insert(*id);
                 continue;
             }
             busy.insert(*id);
-            let answers = |way: &MoveInProgress| {
-                way.targets
+            let answers = |current_move: &MoveInProgress| {
+                current_move
+                    .targets
                     .iter()
                     .all(|node| self.is_responsive(*node, now))
             };
-            moving += usize::from(proposed || way.as_ref().is_some_and(answers));
+            moving += usize::from(proposed || current_move.as_ref().is_some_and(answers));
         }
         while moving < CONCURRENT_MOVES_MAX
             && let Some((group, change)) = map.next_step(&busy)
@@ -324,13 +339,13 @@ impl PlacementController {
             moved.insert(group);
             moving += 1;
         }
-        commands.extend(self.places(state, &map, &moved, &busy));
+        commands.extend(self.placement_commands(state, &map, &moved, &busy));
         commands
     }
 
     /// Builds placement commands for the moved groups, and for idle groups whose preferred leader
     /// changed.
-    fn places(
+    fn placement_commands(
         &self,
         state: &ControlState,
         map: &PlacementMap,
@@ -360,7 +375,7 @@ impl PlacementController {
     }
 
     /// Builds commands to forget removed nodes that have no replicas left.
-    fn forget(
+    fn forget_removed_nodes(
         &mut self,
         state: &ControlState,
         now: Instant,
@@ -371,9 +386,9 @@ impl PlacementController {
                 placement.peer_on(node).is_none() && self.is_settled(*id, placement)
             });
             let last_report = self.last_report.get(&node);
-            let silent = match self.silence(node, now) {
-                Some(silence) => silence >= GONE_AFTER,
-                None => now >= self.since + GONE_AFTER,
+            let silent = match self.time_since_last_report(node, now) {
+                Some(silence) => silence >= LEAVING_NODE_TIMEOUT,
+                None => now >= self.since + LEAVING_NODE_TIMEOUT,
             };
             let empty = |it: &v1::SteerReport| it.replicas.is_empty() && !it.has_history;
             if out && (silent || last_report.is_some_and(|last_report| empty(&last_report.report)))
@@ -383,8 +398,8 @@ impl PlacementController {
         }
         for node in &gone {
             if let Some(row) = state.nodes.get(node) {
-                let farewell = (row.peer_address.to_string(), now);
-                self.forgotten.insert(*node, farewell);
+                let removed = (row.peer_address.to_string(), now);
+                self.forgotten.insert(*node, removed);
             }
         }
         let forget = |node| {
@@ -410,16 +425,16 @@ impl PlacementController {
         });
         over.map(|(&node, _)| {
             (
-                ProposalKind::EndRest(node),
+                ProposalKind::EndLeadershipPause(node),
                 ControlCommand::ResumeLeadership { node },
             )
         })
         .collect()
     }
 
-    /// Returns the request to send to every node, without sender and receiver set, and the
-    /// addresses. Includes recently forgotten nodes, so they learn of their removal. `None` if the
-    /// cluster does not exist yet.
+    /// Returns the placement request to send to every node (with sender and receiver unset) and the
+    /// nodes' addresses. Includes recently removed nodes, so they learn of their removal. Returns
+    /// `None` if the cluster does not exist yet.
     pub fn orders(
         &mut self,
         state: &ControlState,
@@ -427,7 +442,7 @@ impl PlacementController {
         now: Instant,
     ) -> Option<(v1::SteerRequest, BTreeMap<u64, String>)> {
         let cluster = state.cluster?;
-        let first = state.first_groups();
+        let first = state.initial_groups();
         let groups = state.groups.iter().map(|(id, placement)| v1::GroupOrder {
             group: *id,
             version: placement.version,
@@ -446,13 +461,13 @@ impl PlacementController {
             highest_node: state.highest_node,
             nodes: nodes.map(|(id, row)| node_to_wire(*id, row)).collect(),
             groups: groups.collect(),
-            state_machine: state.version_in_force(),
+            state_machine: state.active_version(),
             ..Default::default()
         };
         self.forgotten
             .retain(|_, (_, since)| now < *since + REMOVAL_NOTICE_PERIOD);
-        let farewell = self.forgotten.iter();
-        let mut addresses: BTreeMap<u64, String> = farewell
+        let removed = self.forgotten.iter();
+        let mut addresses: BTreeMap<u64, String> = removed
             .map(|(id, (address, _))| (*id, address.clone()))
             .collect();
         let nodes = state.nodes.iter();

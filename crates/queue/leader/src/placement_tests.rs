@@ -18,7 +18,7 @@ fn order(version: u64, voters: &[u64], settled: bool) -> GroupOrder {
             ..Placement::default()
         },
         settled,
-        first: Vec::new(),
+        initial_voters: Vec::new(),
     }
 }
 
@@ -35,7 +35,7 @@ fn silence_is_measured_from_controller_start() {
     let began = Instant::now();
     let mut controller = PlacementController::new(began);
     let later = |seconds| began + Duration::from_secs(seconds);
-    assert_eq!(controller.silence(3, later(20)), None);
+    assert_eq!(controller.time_since_last_report(3, later(20)), None);
     assert_eq!(controller.silent_for(3, later(20)), Duration::from_secs(20));
     controller.record_report(3, Box::default(), later(21));
     assert_eq!(controller.silent_for(3, later(25)), Duration::from_secs(4));
@@ -68,9 +68,9 @@ fn replica_is_destroyed_only_by_a_newer_settled_order() {
     assert_eq!(before_it_went, Some(ReplicaChange::Destroy(first)));
 }
 
-/// Five nodes that hold four shards and the control group, three copies each, and a sixth that was
-/// added.
-fn state() -> ControlState {
+/// Returns a cluster of five nodes holding four shards and the control group, with three replicas
+/// each, plus a newly added sixth node.
+fn six_node_cluster() -> ControlState {
     let mut state = ControlState::default();
     let cluster = queue::control::Cluster {
         id: [7; 16],
@@ -137,7 +137,7 @@ fn moves(
             controller.record_report(*node, report(state, *node), now);
         }
         controller.update_settled(state, now);
-        commands = controller.moves(state, &|_| false, now, 0);
+        commands = controller.next_commands(state, &|_| false, now, 0);
     }
     let places = commands
         .into_iter()
@@ -151,7 +151,7 @@ fn moves(
 /// If the emptiest node is down, groups must not wait for it, or a leaving node could never leave.
 #[test]
 fn unresponsive_node_is_skipped_when_draining_another() {
-    let mut state = state();
+    let mut state = six_node_cluster();
     state.apply(&ControlCommand::RemoveNode { node: 5 });
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
@@ -164,8 +164,8 @@ fn unresponsive_node_is_skipped_when_draining_another() {
 }
 
 #[test]
-fn a_node_without_room_is_given_nothing() {
-    let state = state();
+fn node_with_full_disk_gets_no_replicas() {
+    let state = six_node_cluster();
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
     let full = |controller: &mut PlacementController, at| {
@@ -181,7 +181,7 @@ fn a_node_without_room_is_given_nothing() {
         }
         full(&mut controller, now);
         controller.update_settled(&state, now);
-        for (what, command) in controller.moves(&state, &|_| false, now, 0) {
+        for (what, command) in controller.next_commands(&state, &|_| false, now, 0) {
             let ControlCommand::Place { voters, .. } = &command else {
                 continue;
             };
@@ -193,7 +193,7 @@ fn a_node_without_room_is_given_nothing() {
 /// Groups with no leader or a dead target must not block other repairs.
 #[test]
 fn move_to_dead_target_is_reverted_without_blocking_others() {
-    let mut state = state();
+    let mut state = six_node_cluster();
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
     let all = [1, 2, 3, 4, 5, 6];
@@ -216,24 +216,24 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     let under_way = on_six(&state);
     assert!(!under_way.is_empty(), "the new node is given some");
     // The new node dies before it has a replica. The leaders keep reporting the former members.
-    let former = self::state();
+    let former = self::six_node_cluster();
     let later = since + Duration::from_secs(5);
-    let mut turned = BTreeSet::new();
+    let mut reverted = BTreeSet::new();
     for half in 0..=2 * 70 {
         let now = later + Duration::from_millis(500 * half);
         for node in 1..=5 {
             controller.record_report(node, report(&former, node), now);
         }
         controller.update_settled(&state, now);
-        for (_, command) in controller.moves(&state, &|_| false, now, 0) {
+        for (_, command) in controller.next_commands(&state, &|_| false, now, 0) {
             if let ControlCommand::Place { group, voters, .. } = command {
                 assert!(!voters.contains(&6) || !under_way.contains(&group));
-                turned.insert(group);
+                reverted.insert(group);
             }
         }
     }
     assert!(
-        under_way.iter().all(|group| turned.contains(group)),
-        "{turned:?} of {under_way:?}"
+        under_way.iter().all(|group| reverted.contains(group)),
+        "{reverted:?} of {under_way:?}"
     );
 }

@@ -6,32 +6,33 @@
 pub enum Mutation {
     /// A leased item is sent when its grant is proposed, before it is applied.
     HandOutEarly,
-    /// Lease sessions end before their nodes fence themselves.
+    /// Lease sessions expire too early, before their delivery nodes stop sending.
     SessionsShort,
     /// The state machine version is raised without checking what other nodes support.
     VersionEarly,
     /// Items are treated as due or expired three seconds early.
     Hasty,
-    /// A failure under an old token is not refused before the log.
+    /// A failure reported under a stale lease token is proposed to the log instead of being
+    /// rejected.
     PassesStale,
     /// A reattached lease session is not resent the items that its node did not list.
     ReattachSilent,
-    /// The credit of a grant that was not made is not given back.
+    /// The flow-control credit of a skipped lease grant is not refunded.
     CreditForgotten,
-    /// A settle is acknowledged when proposed, before it is applied.
+    /// A delivery result is acknowledged when proposed, before it is applied.
     SettledEarly,
     /// A message is acknowledged when proposed, before it is committed.
     AnsweredEarly,
     /// A keepalive is acknowledged on arrival, before it is applied.
     KeptAliveEarly,
-    /// An item is handed out to every node.
+    /// A leased item is sent to every delivery node.
     HandedToAll,
     /// A leader starts deciding after applying any entry, not only one of its own term.
     DecidesEarly,
     /// An item fails without a bounce.
     FailsSilently,
-    /// A lease is revoked after a failed body read, although another handout delivered the item to
-    /// its node.
+    /// A lease is revoked after a failed body read, although the item already reached its node in
+    /// another transmission.
     TakesBackBlindly,
     /// A deposed leader with stale rows reports unknown items as finished.
     TrustsOldRows,
@@ -45,23 +46,24 @@ pub enum Mutation {
     OldNodeServed,
     /// A new version skips its one-hour wait.
     UpgradeSkipsWait,
-    /// A new version comes into force while it is held.
+    /// A new state machine version is activated although an administrator put the upgrade on hold.
     UpgradeIgnoresHold,
     /// A new version does not wait for edge and delivery nodes.
     UpgradeIgnoresClients,
-    /// A delay notice names a recipient against its NOTIFY.
+    /// A delay notification lists a recipient whose NOTIFY parameter did not request one.
     NoticeUnwanted,
-    /// Each late item gets a delay notice of its own.
+    /// Each delayed item gets its own delay notification, instead of one per message.
     NoticePerItem,
-    /// A handout lacks the digest of the head.
+    /// A leased item is sent without the digest of the message's separately stored leading header
+    /// fields.
     HeadNotHandedOut,
-    /// A handout names the message's owner instead of the item's.
+    /// A leased item is sent with the message's tenant instead of the item's own.
     OwnerOfMessage,
     /// A DSN belongs to the message's owner instead of its recipients' owner.
     ReportOfFirstOwner,
-    /// A handout lacks RET and ENVID.
+    /// A leased item is sent without the DSN parameters RET and ENVID.
     MessageDsnDropped,
-    /// A handout lacks NOTIFY and ORCPT.
+    /// A leased item is sent without the DSN parameters NOTIFY and ORCPT.
     RecipientDsnDropped,
     /// A DSN omits ENVID.
     EnvidIgnored,
@@ -69,13 +71,14 @@ pub enum Mutation {
     OrcptIgnored,
     /// A DSN lacks the content despite RET=FULL.
     RetIgnored,
-    /// A new version still waits after the upgrade is finished.
+    /// A new state machine version still waits after an administrator has requested that the
+    /// upgrade finish.
     UpgradeIgnoresFinish,
     /// Records are written before version 5 is in force.
     RecordsEarly,
     /// A full disk refuses to delete or replace records.
     FullRefusesDeletes,
-    /// Expired records stay until somebody writes.
+    /// Expired key-value records are not removed until the next write.
     ExpiredRecordsStay,
     /// Cluster time follows a wall clock that jumps far ahead.
     FollowsClockJump,
@@ -116,8 +119,8 @@ mod cell {
     }
 
     /// Predicts a grant's token, given the number of entries in flight.
-    pub(crate) fn guess(under_way: usize) -> LeaseToken {
-        LeaseToken(APPLIED.get() + under_way as u64)
+    pub(crate) fn guess(entries_in_flight: usize) -> LeaseToken {
+        LeaseToken(APPLIED.get() + entries_in_flight as u64)
     }
 }
 

@@ -1,9 +1,9 @@
-//! The request and output types exchanged between a leader and its driver.
+//! The request and output types exchanged between a shard leader and the runtime that calls it.
 
 use bytes::Bytes;
 use proto::v1;
 use proto::v1::append_request::What;
-use queue::MessageFacts;
+use queue::MessageEnvelope;
 use queue::control::Placement;
 use replica::node::ProposalRejection;
 use replica::wire::log::{WireError, chunk_from_append, facts_from_append};
@@ -54,7 +54,7 @@ pub enum AppendKind {
     /// A message; its body is here or came in chunks.
     Message {
         /// The validated envelope and metadata.
-        facts: Box<MessageFacts>,
+        facts: Box<MessageEnvelope>,
         /// The body, unless it came in chunks.
         body: Bytes,
     },
@@ -116,13 +116,14 @@ pub struct HandoutId {
     pub stream: StreamId,
     /// The leader's term.
     pub term: u64,
-    /// How many times a lease session of the shard had attached to the stream.
+    /// How many times a lease session of this shard had attached to the stream when the item was
+    /// sent. Used to detect a later reattach.
     pub attachment: u64,
     /// Why the item is being sent.
-    pub occasion: HandoutReason,
+    pub reason: HandoutReason,
     /// Whether this is a retry after a failed body read.
     pub is_retry: bool,
-    /// Bytes charged to the stream's credit.
+    /// Bytes charged to the stream's flow-control credit.
     pub bytes: u64,
 }
 
@@ -131,7 +132,8 @@ pub struct HandoutId {
 pub enum HandoutReason {
     /// The item's lease grant was applied.
     Granted,
-    /// The node reattached without listing the item. An earlier handout may have been in flight.
+    /// The node reattached its lease session without listing the item as held. An earlier
+    /// transmission may have been in flight.
     Unlisted,
 }
 
@@ -140,13 +142,13 @@ pub enum HandoutReason {
 pub enum Outgoing {
     /// An event that is ready to send.
     Event(Box<v1::LeaseEvent>),
-    /// A handout whose body is to be read from the log first.
+    /// A leased item whose body must be read from the log before it is sent.
     Read {
-        /// The handout, its body empty.
+        /// The event that carries the leased item, with its body still empty.
         event: Box<v1::LeaseEvent>,
         /// The body's location in the log.
         pieces: Vec<BodyPiece>,
-        /// The handout's ID.
+        /// Identifies this transmission of the leased item.
         id: HandoutId,
     },
 }
@@ -163,7 +165,7 @@ pub struct UnreadableBody {
     pub token: queue::LeaseToken,
     /// The lease session.
     pub session: queue::LeaseSessionId,
-    /// The handout's ID.
+    /// Identifies the transmission of the leased item that failed.
     pub id: HandoutId,
     /// Human-readable reason.
     pub reason: String,
@@ -192,7 +194,7 @@ pub struct GroupOrder {
     /// Whether the group's members exactly match the placement.
     pub settled: bool,
     /// The group's initial peers.
-    pub first: Vec<u64>,
+    pub initial_voters: Vec<u64>,
 }
 
 /// Config for DSNs and for logging of addresses.

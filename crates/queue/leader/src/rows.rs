@@ -4,7 +4,7 @@ use queue::Rows;
 use replica::state::GroupState;
 use wal::Location;
 
-/// A shard's rows, and where this node's log has the entries that they refer to.
+/// A shard's state machine tables, plus the disk locations of the Raft log entries they refer to.
 pub trait ShardRows: Rows {
     /// Returns the log location of the entry at `index`, or `None` if nothing live refers to it.
     fn locate(&self, index: u64) -> Option<Location>;

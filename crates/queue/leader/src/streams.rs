@@ -1,7 +1,7 @@
 //! The Lease streams that delivery nodes have open to this node, for all shards it leads.
 //!
 //! A stream is a connection, while a lease session is recorded in the log and can outlive its
-//! streams. Credit belongs to the stream and is lost when it closes.
+//! streams. Flow-control credit belongs to the stream and is lost when it closes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use queue::{ItemId, LeaseSessionId};
 
 use crate::{LeaderOutput, StreamId};
 
-/// One Lease stream.
+/// The state of one delivery node's open Lease stream, over which it receives queue items.
 pub struct LeaseStream {
     /// The stream's ID within the process.
     pub id: StreamId,
@@ -23,11 +23,11 @@ pub struct LeaseStream {
     pub incarnation: [u8; 16],
     /// Boot ID of the node's kernel.
     pub boot_id: Arc<str>,
-    /// Items that may still be handed out.
+    /// Remaining flow-control credit: the number of queue items that may still be sent to the node.
     pub credit_items: u64,
     /// The newest state machine version that the node supports.
     pub supported_version: u32,
-    /// Remaining byte credit. The last item may overdraw it.
+    /// Remaining flow-control credit in body bytes. The last item sent may make it negative.
     pub credit_bytes: i64,
     /// Accepted mail classes. Empty means all.
     pub classes: Vec<Arc<str>>,
@@ -35,30 +35,34 @@ pub struct LeaseStream {
     pub sessions: BTreeMap<u32, LeaseSessionId>,
     /// How many times a lease session has attached to the stream, by shard.
     pub attachments: BTreeMap<u32, u64>,
-    /// Maximum unsettled items per lane and shard, by destination.
+    /// For each destination, the maximum number of items that the node may hold leased at once, per
+    /// shard, tenant and class.
     pub windows: BTreeMap<Destination, u32>,
-    /// Items that the node last reported as waiting for a limit, each with that limit.
+    /// Items that the node last reported as waiting for a rate or connection limit, each with a
+    /// description of that limit.
     pub limited: BTreeMap<ItemId, Arc<str>>,
 }
 
 /// All Lease streams open on this node.
 #[derive(Default)]
-pub struct Streams {
+pub struct LeaseStreams {
     streams: BTreeMap<StreamId, LeaseStream>,
     attached: BTreeMap<(u32, LeaseSessionId), StreamId>,
 }
 
-/// Maximum destination windows per stream. Further destinations use the default.
+/// Maximum number of per-destination lease limits (windows) stored per stream. Further destinations
+/// use the default limit.
 const WINDOWS_MAX: usize = 100_000;
 
 /// Maximum item credit per stream. Bounds the leased items buffered for a node that grants credit
 /// but never reads. No other events accumulate on their own.
 const CREDIT_ITEMS_MAX: u64 = 20_000;
 
-/// Maximum byte credit per stream. Most of these bytes are shared with the entry cache.
+/// Maximum flow-control credit in bytes per stream. Most of these bytes are shared with the Raft
+/// entry cache.
 const CREDIT_BYTES_MAX: i64 = 256 << 20;
 
-impl Streams {
+impl LeaseStreams {
     /// Registers a new stream.
     pub fn connected(&mut self, id: StreamId, hello: &v1::LeaseHello) {
         let stream = LeaseStream {
@@ -119,8 +123,9 @@ impl Streams {
         self.streams.get_mut(id)
     }
 
-    /// [`LeaseStream::limited`] of a lease session's stream. It has items of other shards too.
-    pub fn limited(
+    /// Returns the items that the session's delivery node reported as waiting for a limit
+    /// ([`LeaseStream::limited`]). Includes items of other shards.
+    pub fn limited_items(
         &self,
         shard: u32,
         session: LeaseSessionId,
@@ -146,8 +151,9 @@ impl Streams {
             .any(|s| s.credit_items > 0 && s.credit_bytes > 0 && !s.sessions.is_empty())
     }
 
-    /// Adds credit; `true`: the classes that the node takes changed.
-    pub fn credit(&mut self, id: StreamId, credit: &v1::Credit) -> bool {
+    /// Adds flow-control credit to a stream. Returns `true` if the mail classes that its node
+    /// accepts have changed.
+    pub fn add_credit(&mut self, id: StreamId, credit: &v1::Credit) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
@@ -164,7 +170,8 @@ impl Streams {
         changed
     }
 
-    /// Gives back the credit of a grant that was not made.
+    /// Returns one item and `bytes` of flow-control credit to a stream, for an item that was not
+    /// leased or not sent.
     pub fn refund(&mut self, id: StreamId, bytes: u64) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.credit_items += 1;
@@ -172,8 +179,9 @@ impl Streams {
         }
     }
 
-    /// Sets the window of a destination.
-    pub fn window(&mut self, id: StreamId, destination: &Destination, items: u32) {
+    /// Sets the maximum number of items for `destination` that the stream's node may hold leased at
+    /// once, per shard, tenant and class.
+    pub fn set_window(&mut self, id: StreamId, destination: &Destination, items: u32) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
@@ -250,7 +258,7 @@ mod tests {
 
     #[test]
     fn credit_is_capped() {
-        let mut streams = Streams::default();
+        let mut streams = LeaseStreams::default();
         streams.connected(1, &v1::LeaseHello::default());
         for _ in 0..3 {
             let all = v1::Credit {
@@ -258,7 +266,7 @@ mod tests {
                 bytes: u64::MAX,
                 classes: Vec::new(),
             };
-            streams.credit(1, &all);
+            streams.add_credit(1, &all);
         }
         let stream = streams.get(1).unwrap();
         assert_eq!(

@@ -75,7 +75,7 @@ pub struct UpgradeGate {
     /// The next version, and since when every node has supported it.
     since: Option<(u32, Instant)>,
     /// Whether this program created the cluster, so there is no older version to roll back to.
-    is_new: bool,
+    is_new_cluster: bool,
 }
 
 impl UpgradeGate {
@@ -84,13 +84,13 @@ impl UpgradeGate {
         UpgradeGate {
             wait,
             since: None,
-            is_new: false,
+            is_new_cluster: false,
         }
     }
 
     /// Records that the cluster was just created, which skips the wait.
     pub fn cluster_created(&mut self) {
-        self.is_new = true;
+        self.is_new_cluster = true;
     }
 
     /// Returns the status of the upgrade from version `in_force`.
@@ -130,7 +130,9 @@ impl UpgradeGate {
                 UpgradeStatus::Waits(left)
             }
             UpgradeChoice::Hold => UpgradeStatus::Held,
-            UpgradeChoice::Wait if !self.is_new && !left.is_zero() => UpgradeStatus::Waits(left),
+            UpgradeChoice::Wait if !self.is_new_cluster && !left.is_zero() => {
+                UpgradeStatus::Waits(left)
+            }
             UpgradeChoice::Wait | UpgradeChoice::Finish => UpgradeStatus::Raise(next),
         }
     }
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_format_waits_for_every_node_an_hour_and_a_person() {
+    fn upgrade_waits_for_all_nodes_the_delay_and_any_hold() {
         let hour = Duration::from_secs(3600);
         let (mut gate, start) = (UpgradeGate::new(hour), now());
         let known = |voters, all| KnownVersions {

@@ -16,14 +16,14 @@ pub(super) enum Waiter {
     Settle(Vec<RequestId>),
     /// An OpenSession, with its stream and request sequence number.
     Open(StreamId, u64),
-    Window(Vec<(LeaseSessionId, u64)>, CreditReservation),
+    LeaseBatch(Vec<(LeaseSessionId, u64)>, CreditReservation),
     Admin(RequestId),
     Records(RequestId),
     Timer(ItemId),
     Expire(LeaseSessionId),
     /// The revocation of a lease whose body is unreadable.
-    TakeBack(Box<SettleItem>),
-    /// A VerifyDigest.
+    RevokeLease(Box<SettleItem>),
+    /// A `VerifyDigest` command of the replica consistency check.
     Digest,
     Internal,
 }

@@ -7,7 +7,7 @@ pub(crate) mod pauses;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pacing::{Allocator, CONFIRMED_FOR, StreamId};
+use pacing::{Allocator, LEADER_CONFIRMATION_TTL, StreamId};
 use proto::v1;
 use queue::control::CONTROL_GROUP;
 use tokio::sync::{mpsc, oneshot};
@@ -19,17 +19,17 @@ use inquiry::Inquiries;
 
 /// Capacity of the task's event queue. When it is full, streams are not read.
 const EVENTS_WAITING_MAX: usize = 1024;
-/// After each run the task sleeps this multiple of the run's duration, so thousands of sites use at
-/// most a third of a core.
+/// After each run the allocator task sleeps this multiple of the run's duration, so that it uses at
+/// most a third of a CPU core even with thousands of rate-limited destinations.
 const SLEEP_FACTOR: u32 = 2;
 /// Maximum sleep between runs. Rate limits do not catch up over longer intervals.
 const MAX_SLEEP: Duration = Duration::from_millis(40);
 
-/// Sends rate-limit share responses to a delivery node.
+/// Sends a delivery node its allocated share of the cluster-wide rate limits.
 pub(crate) type ShareResponseSender = mpsc::Sender<Result<v1::ShareAnswer, Status>>;
 
 /// An event from the gRPC services to the allocator task.
-pub(crate) enum Event {
+pub(crate) enum AllocatorEvent {
     Connected(StreamId, ShareResponseSender),
     Report(StreamId, v1::ShareReport),
     Disconnected(StreamId),
@@ -40,30 +40,30 @@ pub(crate) enum Event {
 }
 
 /// Allocator state for one leadership term.
-struct Term {
+struct AllocatorTerm {
     number: u64,
     allocator: Allocator,
     streams: BTreeMap<StreamId, ShareResponseSender>,
     inquiries: Inquiries,
 }
 
-/// Starts the task, which ends with the last sender. It has its own thread: a run over thousands of
-/// sites would hold up Raft's frames.
+/// Starts the rate-limit allocator, which stops when the last sender is dropped. It has its own
+/// thread, because a run over thousands of destinations would delay Raft messages.
 pub(crate) fn spawn(
     directory: Directory,
     documents: ConfigBroadcaster,
-) -> std::io::Result<mpsc::Sender<Event>> {
+) -> std::io::Result<mpsc::Sender<AllocatorEvent>> {
     let (to, events) = mpsc::channel(EVENTS_WAITING_MAX);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time();
-    let (tell, started) = std::sync::mpsc::channel();
+    let (error_sender, started) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().name("allocator".into());
     thread.spawn(move || match builder.build() {
         Ok(runtime) => {
-            drop(tell);
+            drop(error_sender);
             runtime.block_on(run(directory, documents, events));
         }
-        Err(error) => drop(tell.send(error)),
+        Err(error) => drop(error_sender.send(error)),
     })?;
     started.recv().map_or(Ok(to), Err)
 }
@@ -71,10 +71,10 @@ pub(crate) fn spawn(
 async fn run(
     directory: Directory,
     documents: ConfigBroadcaster,
-    mut events: mpsc::Receiver<Event>,
+    mut events: mpsc::Receiver<AllocatorEvent>,
 ) {
     let (mut revision, mut leads) = (documents.watch(), directory.watch_leads());
-    let (mut term, mut wake): (Option<Term>, Option<Instant>) = (None, None);
+    let (mut term, mut wake): (Option<AllocatorTerm>, Option<Instant>) = (None, None);
     let mut batch = Vec::new();
     loop {
         let mut config_changed = false;
@@ -94,9 +94,10 @@ async fn run(
         if lead.map(|lead| lead.term) != term.as_ref().map(|term| term.number) {
             let streams = term.take().into_iter().flat_map(|term| term.streams);
             streams.for_each(|(_, answers)| redirect(&answers, not_leader()));
-            term = lead.map(|lead| Term {
+            term = lead.map(|lead| AllocatorTerm {
                 number: lead.term,
-                // Raft's first term is 1.
+                // Raft's first term is 1, so a higher term means an earlier leader may have
+                // existed.
                 allocator: Allocator::new(lead.term > 1, now),
                 streams: BTreeMap::new(),
                 inquiries: Inquiries::default(),
@@ -106,7 +107,7 @@ async fn run(
         let (Some(term), Some(lead)) = (&mut term, lead) else {
             // When a request is dropped, its service responds with the leader's address.
             for event in batch.drain(..) {
-                if let Event::Connected(_, answers) = event {
+                if let AllocatorEvent::Connected(_, answers) = event {
                     redirect(&answers, not_leader());
                 }
             }
@@ -120,7 +121,9 @@ async fn run(
         batch
             .drain(..)
             .for_each(|event| term.handle_event(event, now));
-        let is_confirmed = lead.confirmed.is_some_and(|at| now < at + CONFIRMED_FOR);
+        let is_confirmed = lead
+            .confirmed
+            .is_some_and(|at| now < at + LEADER_CONFIRMATION_TTL);
         wake = term.run(is_confirmed, now);
         let rest = (now.elapsed() * SLEEP_FACTOR).min(MAX_SLEEP);
         if rest >= Duration::from_millis(1) {
@@ -136,25 +139,28 @@ fn redirect(answers: &ShareResponseSender, not_leader: v1::NotLeader) {
     }));
 }
 
-impl Term {
-    fn handle_event(&mut self, event: Event, now: Instant) {
+impl AllocatorTerm {
+    fn handle_event(&mut self, event: AllocatorEvent, now: Instant) {
         match event {
-            Event::Connected(stream, answers) => drop(self.streams.insert(stream, answers)),
-            Event::Report(stream, mut report) if self.streams.contains_key(&stream) => {
+            AllocatorEvent::Connected(stream, answers) => {
+                drop(self.streams.insert(stream, answers))
+            }
+            AllocatorEvent::Report(stream, mut report) if self.streams.contains_key(&stream) => {
                 for explanation in std::mem::take(&mut report.explanations) {
                     self.inquiries.add_explanation(explanation);
                 }
                 self.allocator.report(stream, report, now);
             }
             // The stream was already closed on this side.
-            Event::Report(..) => {}
-            Event::Disconnected(stream) => self.end(stream),
-            Event::Resume(provider, tenant, answer) => {
+            AllocatorEvent::Report(..) => {}
+            AllocatorEvent::Disconnected(stream) => self.close_stream(stream),
+            AllocatorEvent::Resume(provider, tenant, answer) => {
                 let _ = answer.send(self.allocator.resume(&provider, &tenant, now));
             }
-            Event::Why(request, answer) => {
-                let ask = |question: &v1::WhyQuestion| self.allocator.broadcast_question(question);
-                self.inquiries.begin(request, ask, answer, now);
+            AllocatorEvent::Why(request, answer) => {
+                let send_question =
+                    |question: &v1::WhyQuestion| self.allocator.broadcast_question(question);
+                self.inquiries.begin(request, send_question, answer, now);
             }
         }
     }
@@ -166,15 +172,17 @@ impl Term {
             let answers = self.streams.get(&stream);
             // Responses are incremental, so a node that misses one must reconnect.
             if answers.is_some_and(|answers| answers.try_send(Ok(answer)).is_err()) {
-                self.end(stream);
+                self.close_stream(stream);
             }
         }
-        out.expired.into_iter().for_each(|stream| self.end(stream));
+        out.expired_streams
+            .into_iter()
+            .for_each(|stream| self.close_stream(stream));
         let deadline = self.inquiries.finish(now);
-        out.wake.into_iter().chain(deadline).min()
+        out.next_run_at.into_iter().chain(deadline).min()
     }
 
-    fn end(&mut self, stream: StreamId) {
+    fn close_stream(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
         self.allocator.disconnected(stream);
     }

@@ -16,9 +16,9 @@ use queue::ClusterId;
 /// How a node with an empty data directory starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InitialState {
-    /// A first start: this node is one of those of the initial cluster.
+    /// The node is one of the initial nodes of a new cluster.
     New,
-    /// This node joins a cluster that exists; it waits to be added.
+    /// The node joins an existing cluster and waits to be added.
     Existing,
 }
 
@@ -90,17 +90,17 @@ pub struct Config {
     pub segment_bytes: u64,
     /// How long the log is kept for replicas that lag.
     pub retention: Retention,
-    /// How long events are kept, and where bounces are passed on.
+    /// How long mail events are kept, and the channel to which bounce events are forwarded.
     pub history: crate::history_service::HistoryConfig,
     /// The current retry and expiry policy for deferred mail.
-    pub retry: watch::Receiver<queue::retry::Policy>,
+    pub retry: watch::Receiver<queue::retry::RetryPolicy>,
     /// The current DSN settings. `None` means that neither these nor `retry` are known yet. Leaders
     /// then wait for a limited time, since the wrong schedule could expire mail early or defer it
     /// too long.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
     /// Zone of this node; may be empty.
     pub zone: String,
-    /// Name of the machine that this node runs on; empty: the kernel's boot id.
+    /// Name of the machine that this node runs on. If empty, the kernel's boot ID is used.
     pub machine: String,
     /// Newest state machine version this node advertises, normally
     /// [`replica::wire::log::STATE_MACHINE_VERSION`]. A lower value emulates an older release in
@@ -122,7 +122,7 @@ pub enum Error {
     /// A setting is invalid.
     #[error("{0}")]
     Setting(String),
-    /// The data directory is not this node's, or another process has it.
+    /// The data directory belongs to another node, or another process has locked it.
     #[error("{0}")]
     Identity(String),
     /// The other nodes refuse this one.
@@ -134,7 +134,7 @@ pub enum Error {
     /// The metadata cannot be opened.
     #[error(transparent)]
     Store(#[from] replica::state::StoreError),
-    /// A group cannot begin.
+    /// A Raft group failed to start.
     #[error(transparent)]
     Group(#[from] replica::node::StartError),
     /// Acknowledged data is corrupt or missing, so the node must not rejoin with what remains.
@@ -142,7 +142,7 @@ pub enum Error {
     Damaged {
         /// Node ID.
         node: u64,
-        /// What was found, where, and what to do.
+        /// The underlying error, which describes the damage, its location and what to do.
         source: Box<Error>,
     },
     /// The recovered state is inconsistent.
@@ -181,10 +181,10 @@ impl Config {
         }
     }
 
-    /// Checks the settings against each other.
+    /// Checks that the settings are valid and consistent.
     ///
     /// # Errors
-    /// [`Error::Setting`] says what to change.
+    /// Returns [`Error::Setting`] with a message that describes what to change.
     pub fn validate(&self) -> Result<(), Error> {
         let setting = |text: String| Err(Error::Setting(text));
         if self.node == 0 || self.node > u64::from(u32::MAX) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use proto::v1;
-use queue::config::{Audience, Change, Configuration, Cursor};
+use queue::config::{Audience, ConfigChange, Configuration, Cursor};
 use rpc::Role;
 use tokio::sync::watch;
 
@@ -18,7 +18,7 @@ use replica::wire::config::{audience_to_wire, document_to_wire};
 /// Bytes of documents per page. Far below the message limit, and holds the lock for only a few
 /// hundred µs.
 const PAGE_BYTES: usize = 256 << 10;
-/// Changes that one page looks at.
+/// Maximum number of config changes examined for one page.
 const PAGE_CHANGES: usize = 2_000;
 /// Maximum rejected documents recorded per node. The first ones are enough to diagnose the problem.
 const REJECTED_MAX: usize = 100;
@@ -35,7 +35,7 @@ pub struct ConfigBroadcaster {
 
 struct Inner {
     documents: RwLock<Configuration>,
-    /// The revision, while open.
+    /// The current config revision while this node serves config watchers, or `None` otherwise.
     open: watch::Sender<Option<u64>>,
     /// Watching nodes by role and name. Not persisted: nodes register again with the next leader.
     nodes: Mutex<BTreeMap<(&'static str, String), Watcher>>,
@@ -103,11 +103,11 @@ impl ConfigBroadcaster {
             (done, documents.revision())
         };
         self.inner.open.send_if_modified(|open| {
-            let news = open.is_some_and(|before| before != revision);
-            if news {
+            let changed = open.is_some_and(|before| before != revision);
+            if changed {
                 *open = Some(revision);
             }
-            news
+            changed
         });
         done
     }
@@ -122,7 +122,8 @@ impl ConfigBroadcaster {
         });
     }
 
-    /// The revision while it is open.
+    /// Returns a receiver for the current config revision, which is `None` while this node does not
+    /// serve config watchers.
     pub fn watch(&self) -> watch::Receiver<Option<u64>> {
         self.inner.open.subscribe()
     }
@@ -131,8 +132,8 @@ impl ConfigBroadcaster {
         self.inner.nodes.lock()
     }
 
-    /// How many edge nodes watch.
-    pub fn edges(&self) -> u32 {
+    /// Returns the number of edge nodes that are watching the config.
+    pub fn edge_count(&self) -> u32 {
         let nodes = self.nodes();
         let edges = nodes
             .keys()
@@ -175,13 +176,13 @@ impl ConfigBroadcaster {
 
     /// Returns the start cursor for a watcher at revision `from`, and whether it needs a full
     /// resync.
-    pub fn begin(&self, from: u64) -> (Cursor, bool) {
+    pub fn start_cursor(&self, from: u64) -> (Cursor, bool) {
         self.read(|all| all.start_watch(from))
     }
 
     /// Returns the changes after a cursor that `role` may see. `None` means some are no longer
     /// retained and the watcher must restart.
-    pub fn page(&self, after: &Cursor, role: Role, whole: bool) -> Option<Page> {
+    pub fn page(&self, after: &Cursor, role: Role, is_full_resync: bool) -> Option<Page> {
         self.read(|all| {
             if all.is_cursor_expired(after) {
                 return None;
@@ -198,16 +199,18 @@ impl ConfigBroadcaster {
                 }
                 page.cursor = cursor;
                 let what = match change {
-                    Change::Upsert(held) if is_visible_to(held.document.audience, role) => {
-                        bytes += held.document.key.len() + held.document.body.len();
-                        v1::config_event::What::Upsert(document_to_wire(&held.document))
+                    ConfigChange::Upsert(stored)
+                        if is_visible_to(stored.document.audience, role) =>
+                    {
+                        bytes += stored.document.key.len() + stored.document.body.len();
+                        v1::config_event::What::Upsert(document_to_wire(&stored.document))
                     }
                     // The watcher may have received this document before its audience changed.
-                    Change::Upsert(held) if !whole => {
-                        v1::config_event::What::Delete(held.document.key.to_string())
+                    ConfigChange::Upsert(stored) if !is_full_resync => {
+                        v1::config_event::What::Delete(stored.document.key.to_string())
                     }
-                    Change::Upsert(_) => continue,
-                    Change::Delete(key) => v1::config_event::What::Delete(key.to_string()),
+                    ConfigChange::Upsert(_) => continue,
+                    ConfigChange::Delete(key) => v1::config_event::What::Delete(key.to_string()),
                 };
                 page.events.push(v1::ConfigEvent { what: Some(what) });
             }
@@ -217,10 +220,10 @@ impl ConfigBroadcaster {
     }
 
     /// Returns the stored documents and each watcher's status.
-    pub fn status(&self, ask: &v1::ConfigStatusRequest) -> v1::ConfigStatusResponse {
+    pub fn status(&self, request: &v1::ConfigStatusRequest) -> v1::ConfigStatusResponse {
         let nodes = self.nodes();
-        let of_files = nodes.values().flat_map(|node| &node.ack.tenants);
-        let mut tenants: BTreeSet<String> = of_files.cloned().collect();
+        let file_tenants = nodes.values().flat_map(|node| &node.ack.tenants);
+        let mut tenants: BTreeSet<String> = file_tenants.cloned().collect();
         let nodes = nodes.iter().map(|((role, name), node)| v1::ConfigNode {
             role: (*role).to_owned(),
             name: name.clone(),
@@ -233,8 +236,8 @@ impl ConfigBroadcaster {
         let nodes = nodes.collect();
         self.read(|all| {
             let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-            for (key, held) in all.documents() {
-                *counts.entry(&held.writer).or_default() += 1;
+            for (key, stored) in all.documents() {
+                *counts.entry(&stored.writer).or_default() += 1;
                 let domain = key.strip_prefix("RelayDomain/");
                 if let Some((tenant, _)) = domain.and_then(|rest| rest.split_once('/')) {
                     tenants.insert(tenant.to_owned());
@@ -246,21 +249,21 @@ impl ConfigBroadcaster {
                 documents: counts.get(&**name).copied().unwrap_or(0),
             });
             let after = (
-                std::ops::Bound::Excluded(ask.after.as_str()),
+                std::ops::Bound::Excluded(request.after.as_str()),
                 std::ops::Bound::Unbounded,
             );
-            let limit = (ask.limit as usize).min(LISTED_MAX);
+            let limit = (request.limit as usize).min(LISTED_MAX);
             let mut rest = all.documents().range::<str, _>(after);
-            let documents = rest.by_ref().take(limit).map(|(key, held)| {
-                let document = &held.document;
+            let documents = rest.by_ref().take(limit).map(|(key, stored)| {
+                let document = &stored.document;
                 v1::ConfigListed {
                     key: key.to_string(),
-                    writer: held.writer.to_string(),
+                    writer: stored.writer.to_string(),
                     generation: document.generation,
                     audience: audience_to_wire(document.audience).into(),
                     sha256: bytes::Bytes::copy_from_slice(&document.sha256),
                     size: document.body.len() as u32,
-                    revision: held.revision,
+                    revision: stored.revision,
                 }
             });
             v1::ConfigStatusResponse {
@@ -290,7 +293,7 @@ fn is_visible_to(audience: Audience, role: Role) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queue::config::{Document, Put};
+    use queue::config::{ConfigPut, Document};
 
     fn config_broadcaster(audiences: &[(&str, Audience)]) -> ConfigBroadcaster {
         let config_broadcaster = ConfigBroadcaster::default();
@@ -312,9 +315,9 @@ mod tests {
             sha256: [0; 32],
             body: bytes::Bytes::from_static(b"body"),
         });
-        let put = Put {
+        let put = ConfigPut {
             writer: "w".into(),
-            expected,
+            expected_revision: expected,
             upserts: upserts.collect(),
             deletes: Vec::new(),
             complete: false,
@@ -327,8 +330,10 @@ mod tests {
     }
 
     fn events_for(config_broadcaster: &ConfigBroadcaster, role: Role, from: u64) -> Vec<String> {
-        let (cursor, whole) = config_broadcaster.begin(from);
-        let page = config_broadcaster.page(&cursor, role, whole).unwrap();
+        let (cursor, is_full_resync) = config_broadcaster.start_cursor(from);
+        let page = config_broadcaster
+            .page(&cursor, role, is_full_resync)
+            .unwrap();
         let what = page.events.into_iter().filter_map(|event| event.what);
         what.map(|what| match what {
             v1::config_event::What::Upsert(document) => format!("+{}", &document.key[7..]),
@@ -371,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_listed_while_it_watches_and_only_then_acknowledges() {
+    fn node_is_listed_and_can_ack_only_while_watching() {
         let config_broadcaster = config_broadcaster(&[]);
         let ack = |revision| v1::AckConfigRequest {
             name: "e1".into(),
@@ -403,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_comes_in_pages() {
+    fn document_list_is_paginated() {
         use Audience::All;
         let config_broadcaster = config_broadcaster(&[("a", All), ("b", All), ("c", All)]);
         let mut after = String::new();

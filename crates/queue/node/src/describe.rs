@@ -8,7 +8,7 @@ type Metric = (
     &'static str,
 );
 
-/// Counters. Each starts at 0, with every label value that stands in backticks.
+/// Counters. Each is initialized to 0 for every label value given in backticks.
 pub const COUNTERS: &[Metric] = &[
     (
         "postroad_bodies_damaged_ignored_total",

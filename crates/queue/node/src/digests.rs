@@ -1,4 +1,5 @@
-//! Detects replica divergence by comparing row digests at the same log index.
+//! Detects replica divergence by comparing digests of the state machine's rows at the same log
+//! index.
 //!
 //! Each replica sends its digests to all others, since the leader may be the one that diverged. A
 //! replica that differs from an agreeing majority stops itself. If no majority agrees, an operator
@@ -23,7 +24,7 @@ type GroupDigests = BTreeMap<u64, BTreeMap<u64, DigestBytes>>;
 #[derive(Debug, PartialEq, Eq)]
 pub enum DigestComparison {
     /// The digests agree, or too few replicas have reported.
-    Fine,
+    NoMismatch,
     /// This replica differs from a majority that agrees.
     OwnDiffers {
         /// Raft index of the digest entry.
@@ -38,7 +39,7 @@ pub enum DigestComparison {
         /// The node that differs.
         node: u64,
     },
-    /// They differ, and no majority agrees.
+    /// The replicas' digests differ, and no majority agrees.
     Split {
         /// Raft index of the digest entry.
         index: u64,
@@ -69,7 +70,7 @@ impl Digests {
         }
         match known.get(&index) {
             Some(at) if before != Some(digest) => compare(own, voters, index, node, at),
-            _ => DigestComparison::Fine,
+            _ => DigestComparison::NoMismatch,
         }
     }
 
@@ -79,8 +80,8 @@ impl Digests {
     }
 
     /// Returns this node's recent digests, to send to peers.
-    pub fn own(&self, own: u64) -> Vec<(u32, u64, DigestBytes)> {
-        let of_group = |(group, known): (&u32, &GroupDigests)| {
+    pub fn recent_own_digests(&self, own: u64) -> Vec<(u32, u64, DigestBytes)> {
+        let group_digests = |(group, known): (&u32, &GroupDigests)| {
             let newest = known.iter().rev();
             let own = newest.filter_map(move |(index, at)| Some((*index, *at.get(&own)?)));
             let group = *group;
@@ -88,7 +89,7 @@ impl Digests {
                 .map(move |(index, digest)| (group, index, digest))
                 .collect::<Vec<_>>()
         };
-        self.groups.iter().flat_map(of_group).collect()
+        self.groups.iter().flat_map(group_digests).collect()
     }
 }
 
@@ -105,7 +106,7 @@ fn compare(
     }
     let all_agree = at.values().all(|digest| Some(digest) == at.get(&node));
     if all_agree {
-        return DigestComparison::Fine;
+        return DigestComparison::NoMismatch;
     }
     let majority = counts
         .into_iter()
@@ -116,12 +117,14 @@ fn compare(
         }
         (Some((digest, _)), _) => {
             let other = at.iter().find(|(_, found)| **found != digest);
-            other.map_or(DigestComparison::Fine, |(node, _)| {
+            other.map_or(DigestComparison::NoMismatch, |(node, _)| {
                 DigestComparison::OtherDiffers { index, node: *node }
             })
         }
         // A voter that has not reported yet could still decide the outcome.
-        (None, _) if voters.iter().any(|voter| !at.contains_key(voter)) => DigestComparison::Fine,
+        (None, _) if voters.iter().any(|voter| !at.contains_key(voter)) => {
+            DigestComparison::NoMismatch
+        }
         (None, _) => DigestComparison::Split { index },
     }
 }
@@ -134,8 +137,9 @@ mod tests {
     const B: DigestBytes = [2; 16];
     const C: DigestBytes = [3; 16];
 
-    /// What node 1 of three concludes from each finding in turn.
-    fn conclude(found: &[(u64, DigestBytes)]) -> Vec<DigestComparison> {
+    /// Records each `(node, digest)` in turn on node 1 of a three-node group, and returns the
+    /// comparison result after each.
+    fn record_digests(found: &[(u64, DigestBytes)]) -> Vec<DigestComparison> {
         let mut digests = Digests::default();
         let each = found
             .iter()
@@ -150,30 +154,30 @@ mod tests {
             with: vec![2, 3],
         };
         assert_eq!(
-            conclude(&[(1, A), (2, B), (3, B), (3, B)]),
+            record_digests(&[(1, A), (2, B), (3, B), (3, B)]),
             [
-                DigestComparison::Fine,
-                DigestComparison::Fine,
+                DigestComparison::NoMismatch,
+                DigestComparison::NoMismatch,
                 differs,
-                DigestComparison::Fine
+                DigestComparison::NoMismatch
             ]
         );
         let other = DigestComparison::OtherDiffers { index: 9, node: 3 };
-        assert_eq!(conclude(&[(3, B), (2, A), (1, A)]).pop(), Some(other));
+        assert_eq!(record_digests(&[(3, B), (2, A), (1, A)]).pop(), Some(other));
     }
 
     #[test]
-    fn nobody_stops_when_no_majority_agrees() {
+    fn no_replica_is_flagged_without_a_majority() {
         let split = DigestComparison::Split { index: 9 };
-        assert_eq!(conclude(&[(1, A), (2, B), (3, C)]).pop(), Some(split));
+        assert_eq!(record_digests(&[(1, A), (2, B), (3, C)]).pop(), Some(split));
         assert_eq!(
-            conclude(&[(1, A), (2, A), (3, A)]).pop(),
-            Some(DigestComparison::Fine)
+            record_digests(&[(1, A), (2, A), (3, A)]).pop(),
+            Some(DigestComparison::NoMismatch)
         );
     }
 
     #[test]
-    fn a_node_that_does_not_vote_decides_nothing_and_memory_is_bounded() {
+    fn non_voter_cannot_outvote_and_history_is_bounded() {
         let mut digests = Digests::default();
         digests.record(1, &[1], (4, 9), 1, A);
         let learner = digests.record(1, &[1], (4, 9), 7, B);
@@ -185,9 +189,9 @@ mod tests {
             digests.record(1, &[1], (4, index), 1, A);
         }
         assert_eq!(digests.groups[&4].len(), ENTRIES_MAX);
-        assert_eq!(digests.own(1).len(), GOSSIP_MAX);
-        assert_eq!(digests.own(1)[0], (4, 999, A));
+        assert_eq!(digests.recent_own_digests(1).len(), GOSSIP_MAX);
+        assert_eq!(digests.recent_own_digests(1)[0], (4, 999, A));
         digests.forget(4);
-        assert!(digests.own(1).is_empty());
+        assert!(digests.recent_own_digests(1).is_empty());
     }
 }

@@ -32,7 +32,8 @@ struct Inner {
     nodes: BTreeMap<u64, NodeInfo>,
     leaders: BTreeMap<u32, Leader>,
     voters: BTreeMap<u32, Vec<u64>>,
-    /// The control group's term at each node, and when it was asked.
+    /// For each node, the Raft term of its control group replica and the time at which it was
+    /// queried.
     control_terms: BTreeMap<u64, (u64, Instant)>,
     cluster_time_ms: u64,
     digests: Digests,
@@ -95,7 +96,7 @@ impl Directory {
     }
 
     /// Returns this node's ID.
-    pub fn own(&self) -> u64 {
+    pub fn own_node_id(&self) -> u64 {
         self.read(|i| i.own)
     }
 
@@ -252,10 +253,11 @@ impl Directory {
 
     /// Sets the newest state machine version this node advertises.
     pub fn set_own_state_machine(&self, version: u32) {
-        self.record_state_machine_version(self.own(), version);
+        self.record_state_machine_version(self.own_node_id(), version);
     }
 
-    /// See [`Directory::set_own_state_machine`].
+    /// Returns the newest state machine version that this node advertises, as set by
+    /// [`Directory::set_own_state_machine`].
     pub fn own_state_machine(&self) -> u32 {
         self.read(|i| i.nodes.get(&i.own).map_or(0, |n| n.state_machine))
     }
@@ -282,7 +284,7 @@ impl Directory {
     ) -> DigestComparison {
         self.write(|i| {
             let Some(voters) = i.voters.get(&group) else {
-                return DigestComparison::Fine; // This node has no replica of it to compare.
+                return DigestComparison::NoMismatch; // This node has no replica of it to compare.
             };
             i.digests
                 .record(i.own, voters, (group, index), node, digest)
@@ -291,7 +293,7 @@ impl Directory {
 
     /// Returns this node's recent row digests, to send to peers.
     pub fn own_digests(&self) -> Vec<v1::RowsDigest> {
-        let own = self.read(|i| i.digests.own(i.own));
+        let own = self.read(|i| i.digests.recent_own_digests(i.own));
         own.into_iter()
             .map(|(group, index, digest)| v1::RowsDigest {
                 group,
@@ -309,13 +311,13 @@ impl Directory {
         });
     }
 
-    /// Whether this node's disk takes no more bodies.
-    pub fn own_full(&self) -> bool {
+    /// Returns whether this node's disk is too full to store more message bodies.
+    pub fn is_own_disk_full(&self) -> bool {
         self.read(|i| i.nodes.get(&i.own).is_some_and(|n| n.full))
     }
 
-    /// Whether a majority of a group's replicas is full: then it takes no more mail. A group with a
-    /// single replica is full when that one is.
+    /// Returns whether a majority of a Raft group's replicas have full disks, in which case the
+    /// group accepts no more mail. A group with a single replica is full when that replica is.
     pub fn majority_full(&self, group: u32) -> bool {
         self.read(|i| {
             let Some(voters) = i.voters.get(&group) else {
@@ -329,7 +331,7 @@ impl Directory {
         })
     }
 
-    /// The other voters' wall clocks, carried forward to `now`, in milliseconds since the epoch.
+    /// Returns the other voters' wall clocks, extrapolated to `now`, in Unix milliseconds.
     pub fn peer_wall_clocks(&self, group: u32, now: Instant) -> Vec<u64> {
         self.read(|i| {
             let voters = i.voters.get(&group).map(Vec::as_slice).unwrap_or_default();
@@ -348,12 +350,13 @@ impl Directory {
         self.topology.subscribe()
     }
 
-    /// The agreed wall time of a shard that this node leads, for the topology; 0 if it leads none.
+    /// Sets the time published in the topology: the agreed wall time of a shard that this node
+    /// leads, in Unix milliseconds, or 0 if it leads none.
     pub fn set_cluster_time(&self, ms: u64) {
         self.write(|i| i.cluster_time_ms = ms);
     }
 
-    /// Publishes the topology anew; called on changes and every five seconds.
+    /// Publishes the current topology to clients. Called on changes and every five seconds.
     pub fn publish(&self) {
         let allowed = self.allowed_version();
         let (groups, nodes, time) = self.read(|i| {
@@ -399,7 +402,7 @@ impl Directory {
 }
 
 /// Confirms that this node still leads the control group. Raft notifies a deposed leader late, and
-/// rate-limit shares bypass the log, so a majority must confirm the term.
+/// rate-limit allocations to delivery nodes bypass the log, so a majority must confirm the term.
 impl Directory {
     /// Records that a node's control group replica was in `term` when queried at `queried_at`.
     pub fn confirm_control(&self, node: u64, term: u64, queried_at: Instant) {
@@ -412,9 +415,9 @@ impl Directory {
             let leader = i.leaders.get(&CONTROL_GROUP);
             let term = leader.filter(|leader| leader.node == i.own)?.term;
             let voters = i.voters.get(&CONTROL_GROUP)?;
-            let said = voters.iter().filter_map(|node| i.control_terms.get(node));
-            let mut times: Vec<Instant> = said
-                .filter_map(|(said, at)| (*said == term).then_some(*at))
+            let voter_term = voters.iter().filter_map(|node| i.control_terms.get(node));
+            let mut times: Vec<Instant> = voter_term
+                .filter_map(|(voter_term, at)| (*voter_term == term).then_some(*at))
                 .collect();
             times.sort_by(|one, other| other.cmp(one));
             let confirmed = times.get(voters.len() / 2).copied();
@@ -481,7 +484,8 @@ pub struct ControlLead {
     pub confirmed: Option<Instant>,
 }
 
-/// See [`Directory::register_client`].
+/// Guard that keeps an edge or delivery node registered until dropped. See
+/// [`Directory::register_client`].
 pub struct ClientRegistration {
     directory: Directory,
     id: u64,
@@ -497,7 +501,7 @@ impl Drop for ClientRegistration {
 mod tests {
     use super::*;
 
-    fn three() -> Directory {
+    fn three_voter_directory() -> Directory {
         let d = Directory::new(1, Bytes::from_static(&[0; 16]), 4);
         d.set_voters(1, vec![1, 2, 3]);
         d
@@ -505,7 +509,7 @@ mod tests {
 
     #[test]
     fn majority_full_needs_two_of_three() {
-        let d = three();
+        let d = three_voter_directory();
         d.set_own_full(true);
         assert!(!d.majority_full(1));
         d.record_peer_status(2, 0, true, Instant::now());
@@ -516,7 +520,7 @@ mod tests {
 
     #[test]
     fn a_redirect_names_the_leader_but_never_this_node() {
-        let d = three();
+        let d = three_voter_directory();
         d.set_client_address(2, "two:7100");
         d.set_client_address(1, "one:7100");
         d.set_leader(1, 5, 2);
@@ -527,7 +531,7 @@ mod tests {
 
     #[test]
     fn peer_leadership_with_stale_term_is_ignored() {
-        let d = three();
+        let d = three_voter_directory();
         let lead = |term| [v1::GroupLead { group: 3, term }];
         d.record_peer_leads(2, &lead(5));
         assert_eq!(d.leader_of(3), 2);
@@ -545,7 +549,7 @@ mod tests {
 
     #[test]
     fn group_version_is_minimum_across_voters() {
-        let d = three();
+        let d = three_voter_directory();
         d.set_own_state_machine(3);
         d.record_state_machine_version(2, 3);
         assert_eq!(d.min_voter_version(1), 1, "node 3 was not heard of");
@@ -558,7 +562,7 @@ mod tests {
 
     #[test]
     fn peer_wall_clocks_are_extrapolated() {
-        let d = three();
+        let d = three_voter_directory();
         let t0 = Instant::now();
         d.record_peer_status(2, 1_000, false, t0);
         d.record_peer_status(9, 5_000, false, t0);

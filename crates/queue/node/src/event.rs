@@ -9,13 +9,13 @@
 //! Waking a thread is expensive, so events travel in batches. If Raft is free, the sender of a proposal, a peer's message
 //! or a finished write handles that event in its own thread ([`Mailbox`]).
 
-mod asked;
 mod records;
 mod reply;
+mod requests;
 
-pub use asked::{MembersCall, PutCall, ShardRequest, UpgradeCommand};
 pub use records::{RecordClock, RecordsCall, RecordsChanged};
 pub use reply::{AppendReply, SettleReply};
+pub use requests::{MembersCall, PutCall, ShardRequest, UpgradeCommand};
 
 use std::sync::mpsc::Sender;
 
@@ -25,12 +25,12 @@ use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::mailbox::Mailbox;
-use crate::runtime::steer::SteerError;
+use crate::runtime::placement_sync::PlacementSyncError;
 
 /// Error installing a snapshot. The old state is intact, and the replica node reopens with it.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The staged file cannot be read, or is not what was staged.
+    /// The downloaded snapshot file cannot be read, or its contents have changed.
     #[error("the staged snapshot cannot be read: {0}")]
     Staged(#[from] std::io::Error),
     /// The metadata store failed.
@@ -41,7 +41,7 @@ pub enum InstallError {
     Log(String),
     /// The node is shutting down.
     #[error("this node ends")]
-    Ends,
+    ShuttingDown,
 }
 
 /// A request to append a message or a body chunk.
@@ -54,7 +54,7 @@ pub struct AppendCall {
     pub reply: AppendReply,
 }
 
-/// A request to settle a queue item's delivery results.
+/// A request to record the results of a queue item's delivery attempt.
 pub struct SettleCall {
     /// Target shard.
     pub shard: u32,
@@ -68,12 +68,13 @@ pub struct SettleCall {
 pub enum LeaseCall {
     /// A stream connected.
     Connected {
-        /// First request.
+        /// The stream's first request, which identifies the delivery node.
         hello: v1::LeaseHello,
         /// Channel for events to send on the stream.
         to: mpsc::UnboundedSender<Outgoing>,
     },
-    /// A request after the hello, with a permit that limits the stream's pending requests.
+    /// A request after the initial hello, with a semaphore permit that limits the stream's pending
+    /// requests.
     Request(v1::LeaseRequest, OwnedSemaphorePermit),
     /// The stream is gone. Its lease sessions live on until they expire.
     Disconnected,
@@ -81,14 +82,15 @@ pub enum LeaseCall {
 
 /// An event for the state thread.
 pub enum StateEvent {
-    /// Entries to apply, in order, and the tickets of those that this node proposed.
+    /// Committed Raft log entries to apply, in order, and the proposal IDs (tickets) of those that
+    /// this node proposed.
     Committed {
         /// Raft group number.
         group: u32,
-        /// Index of each proposal that is committed now.
+        /// The log index and proposal ID of each of this node's proposals that is now committed.
         tickets: Vec<(u64, Ticket)>,
-        /// In order of index.
-        entries: Vec<replica::node::Committed>,
+        /// The committed entries, in index order.
+        entries: Vec<replica::node::CommittedEntry>,
     },
     /// A proposal was rejected or its outcome is unknown.
     Failed {
@@ -117,15 +119,15 @@ pub enum StateEvent {
         /// The new membership.
         members: replica::node::Membership,
     },
-    /// From Append streams.
+    /// Append requests received on Append streams.
     Appends(Vec<AppendCall>),
-    /// From Settle streams.
+    /// Delivery results received on Settle streams.
     Settles(Vec<SettleCall>),
-    /// From a Lease stream.
+    /// A connect, request or disconnect on a delivery node's Lease stream.
     Lease(StreamId, LeaseCall),
     /// A request from the Admin or Fetch service.
-    Ask(ShardRequest),
-    /// From the Records service, for a group.
+    ShardRequest(ShardRequest),
+    /// A Records service request for the given Raft group.
     Records(u32, RecordsCall),
     /// A message header needed for a DSN was read, so the pending work can continue.
     HeaderRead(leader::PendingHeaderRead, Bytes),
@@ -137,7 +139,7 @@ pub enum StateEvent {
     Destroyed {
         /// Raft group number.
         group: u32,
-        /// Its peer id.
+        /// The removed replica's Raft peer ID.
         peer: u64,
     },
     /// The Raft thread kept a replica marked for removal, because a leader still relies on it. The
@@ -151,19 +153,19 @@ pub enum StateEvent {
         /// Node ID.
         node: u64,
         /// The report, or an error if the node was unreachable.
-        report: Result<Box<v1::SteerReport>, SteerError>,
+        report: Result<Box<v1::SteerReport>, PlacementSyncError>,
     },
     /// A request to list or change cluster members.
     Members(MembersCall),
     /// A request to write config documents.
     Put(PutCall),
     /// Result of deleting a removed replica's rows.
-    Swept(Result<usize, replica::state::StoreError>),
+    ReplicaRowsDeleted(Result<usize, replica::state::StoreError>),
     /// Result of deleting rows left over from snapshots.
-    Cleaned(Result<(), replica::state::StoreError>),
+    SnapshotRowsDeleted(Result<(), replica::state::StoreError>),
     /// The garbage collector durably copied bodies, and their rows must be updated.
     Moved {
-        /// What was copied.
+        /// The bodies that were copied, with their new locations.
         moves: replica::collect::MoveBatch,
         /// Whether to flush soon because disk space is low.
         hurry: bool,
@@ -187,7 +189,7 @@ pub enum StateEvent {
         from: wal::Location,
         /// Location of the repaired copy.
         to: wal::Location,
-        /// ID of the pin on the segment of `to`.
+        /// ID of the pin that keeps the log segment containing `to` from being freed.
         pin: u64,
     },
     /// Snapshot work for the state thread.
@@ -197,9 +199,9 @@ pub enum StateEvent {
         /// The requested or completed operation.
         work: SnapshotWork,
     },
-    /// A flush of the state ended.
+    /// A flush of the state machine's rows to disk has finished.
     Flushed(Result<replica::state::CompletedFlush, replica::state::StoreError>),
-    /// Flush and end.
+    /// Flush the state to disk and stop the thread.
     Stop,
 }
 
@@ -210,7 +212,7 @@ pub enum SnapshotWork {
         /// ID of the peer that needs the snapshot.
         to: u64,
     },
-    /// Install what is staged, once everything before is applied.
+    /// Install the downloaded snapshot, once all earlier entries are applied.
     Install(replica::node::SnapshotMeta),
     /// An installation finished.
     Installed(
@@ -228,18 +230,18 @@ pub enum RaftEvent {
         /// The snapshot event.
         input: replica::node::SnapshotInput,
     },
-    /// From peers, with their groups.
+    /// Raft messages from peers, each with its group number.
     Peer(Vec<(u32, raft::eraftpb::Message)>),
     /// Proposals from the state thread.
     Propose {
         /// Raft group number.
         group: u32,
-        /// In order.
+        /// The proposals, in order.
         proposals: Vec<replica::node::Proposal>,
-        /// Response handles, by ticket, for the proposals answered at commit.
+        /// Response handles, by proposal ID, for the proposals that are answered at commit.
         replies: Vec<(Ticket, AppendReply)>,
     },
-    /// From the log thread, in order.
+    /// Writes that the log thread has made durable, in order.
     Persisted(Vec<wal::CompletedWrite>),
     /// Uncached entries that were read from the log.
     Fetched {
@@ -247,10 +249,11 @@ pub enum RaftEvent {
         group: u32,
         /// ID of the fetch request.
         id: u64,
-        /// Index, context and data of each.
+        /// The index, context and data of each entry.
         entries: Vec<(u64, Bytes, Bytes)>,
     },
-    /// The state is durable up to here: the log may be truncated, logically.
+    /// The state machine is durable up to index `applied`, so the Raft log may be logically
+    /// truncated there.
     Durable {
         /// Raft group number.
         group: u32,
@@ -270,11 +273,11 @@ pub enum RaftEvent {
     Destroy {
         /// Raft group number.
         group: u32,
-        /// Its peer id.
+        /// The Raft peer ID of the replica to remove.
         peer: u64,
     },
     /// The desired membership of each group.
-    Plans(Vec<(u32, replica::node::Plan)>),
+    Plans(Vec<(u32, replica::node::MembershipPlan)>),
     /// Requests replica status for the control group's leader.
     Report(oneshot::Sender<Vec<v1::ReplicaReport>>),
     /// Looks up the location of a committed log entry.
@@ -283,12 +286,12 @@ pub enum RaftEvent {
         group: u32,
         /// Raft index.
         index: u64,
-        /// `None`: it is not committed, or gone from the log.
+        /// Receives the entry's location, or `None` if it is not committed or no longer in the log.
         reply: oneshot::Sender<Option<wal::Location>>,
     },
     /// Requests the status of all groups.
     Status(oneshot::Sender<Vec<v1::GroupStatus>>),
-    /// Give all leadership away: this node is about to stop.
+    /// Transfer leadership of all groups to other nodes, because this node is about to stop.
     HandOver,
     /// The disk failed; this replica node stops for good.
     Failed(String),
@@ -298,7 +301,7 @@ pub enum RaftEvent {
 
 /// An event for the log thread.
 pub enum LogEvent {
-    /// To be written, in order.
+    /// Records to write to the log, in order.
     Write(Vec<wal::WriteTask>),
     /// A group's log was logically truncated. The next STATE record persists this.
     Truncated {
@@ -338,16 +341,17 @@ pub enum LogEvent {
         /// The entry's data.
         data: Bytes,
     },
-    /// Release these pins, whose data the durable state now refers to. Sent after the corresponding
-    /// [`LogEvent::Durable`].
+    /// Release these log segment pins, because the durable state now refers to their data. Sent
+    /// after the corresponding [`LogEvent::Durable`].
     Unpin(Vec<u64>),
-    /// Bodies of a snapshot, to be written and pinned.
+    /// Message bodies from a snapshot, to be written to the log and pinned against garbage
+    /// collection.
     Bodies {
         /// Pin owner: the snapshot's ID.
         pin_owner: u64,
         /// Log ID of the replica.
         replica: u32,
-        /// Index of the entry that brought it, and its data.
+        /// Each body's data, with the index of the Raft log entry that contained it.
         bodies: Vec<(u64, Bytes)>,
         /// Receives the location of each body.
         reply: Sender<Result<Vec<wal::Location>, wal::WriteError>>,
@@ -360,14 +364,14 @@ pub enum LogEvent {
     Stop,
 }
 
-/// The mailboxes of a node.
+/// The channels to a queue node's threads.
 #[derive(Clone)]
 pub struct Mailboxes {
-    /// To the state thread.
+    /// Sends events to the state thread.
     pub state: Sender<StateEvent>,
-    /// To the Raft thread.
+    /// Sends events to the Raft thread.
     pub raft: Mailbox<RaftEvent>,
-    /// To the Raft thread, without waking it: a group, and the index up to which it is applied.
+    /// Reports a group's applied index to the Raft thread, without waking it.
     pub applied: Sender<(u32, u64)>,
 }
 
@@ -381,20 +385,25 @@ mod tests {
 
     #[test]
     fn reply_is_sent_once_even_when_dropped() {
-        let door = Arc::new(Semaphore::new(2));
+        let semaphore = Arc::new(Semaphore::new(2));
         let (to, mut answers) = mpsc::unbounded_channel();
         let reply = |request| AppendReply {
             request,
             to: to.clone(),
-            permit: Some(door.clone().try_acquire_owned().expect("the door is wide")),
+            permit: Some(
+                semaphore
+                    .clone()
+                    .try_acquire_owned()
+                    .expect("the door is wide"),
+            ),
         };
-        let (told, dropped) = (reply(1), reply(2));
-        told.send(v1::AppendOutcome::Created);
+        let (answered, dropped) = (reply(1), reply(2));
+        answered.send(v1::AppendOutcome::Created);
         drop(dropped);
-        let mut heard = || answers.try_recv().map(|a| (a.request, a.outcome()));
-        assert_eq!(heard(), Ok((1, v1::AppendOutcome::Created)));
-        assert_eq!(heard(), Ok((2, v1::AppendOutcome::Unknown)));
-        assert!(heard().is_err(), "each is answered once");
-        assert_eq!(door.available_permits(), 2);
+        let mut next_response = || answers.try_recv().map(|a| (a.request, a.outcome()));
+        assert_eq!(next_response(), Ok((1, v1::AppendOutcome::Created)));
+        assert_eq!(next_response(), Ok((2, v1::AppendOutcome::Unknown)));
+        assert!(next_response().is_err(), "each is answered once");
+        assert_eq!(semaphore.available_permits(), 2);
     }
 }

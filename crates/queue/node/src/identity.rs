@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 pub use file::{DirError, IdentityDamage, Lock};
 pub use queue::{ClusterId, ParseClusterIdError};
 pub use roster::Roster;
-pub use start::{FirstStart, Introduction, check_introduction, first_start};
+pub use start::{BootstrapStep, Introduction, check_introduction, next_bootstrap_step};
 
 /// A store's cluster membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreState {
     /// The directory is new. The node neither votes nor campaigns, and counts as holding no data.
     Starting,
-    /// Its directory is new and waits to be added to a cluster that runs.
+    /// The directory is new, and the node is waiting to be added to a running cluster.
     Joining,
     /// The node is a cluster member.
     Member,
@@ -38,19 +38,19 @@ pub struct Identity {
     pub state: StoreState,
     /// The number of shards that the cluster was made with.
     pub shards: u32,
-    /// The incarnation of every peer, recorded at first contact.
-    pub known: BTreeMap<u64, u128>,
+    /// The incarnation (random disk ID) of every peer by node ID, recorded at first contact.
+    pub peer_incarnations: BTreeMap<u64, u128>,
 }
 
 /// Result of checking a sender's node ID and incarnation against those recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contact {
+pub enum IncarnationCheck {
     /// The incarnation matches the recorded one.
     Known,
-    /// Nothing is recorded of this node id: record it, durably, before anything is answered.
+    /// No incarnation is recorded for this node ID. Record it durably before responding.
     First,
-    /// Another store under a node id that is taken: drop its messages.
-    Foreign,
+    /// The sender has a known node ID but a different disk. Drop its messages.
+    Mismatch,
 }
 
 impl Identity {
@@ -62,16 +62,16 @@ impl Identity {
             incarnation,
             state: StoreState::Starting,
             shards,
-            known: BTreeMap::new(),
+            peer_incarnations: BTreeMap::new(),
         }
     }
 
     /// Checks a sender's incarnation against the one recorded for its node ID.
-    pub fn contact(&self, node: u64, incarnation: u128) -> Contact {
-        match self.known.get(&node) {
-            None => Contact::First,
-            Some(known) if *known == incarnation => Contact::Known,
-            Some(_) => Contact::Foreign,
+    pub fn check_incarnation(&self, node: u64, incarnation: u128) -> IncarnationCheck {
+        match self.peer_incarnations.get(&node) {
+            None => IncarnationCheck::First,
+            Some(known) if *known == incarnation => IncarnationCheck::Known,
+            Some(_) => IncarnationCheck::Mismatch,
         }
     }
 }

@@ -31,7 +31,7 @@ pub mod identity;
 mod listeners;
 mod mailbox;
 mod peer;
-mod reserved;
+mod recipient_quota;
 mod run;
 mod runtime;
 pub mod salvage;

@@ -18,8 +18,9 @@ use crate::serve::{PeerServices, Services};
 
 type Server = tokio::task::JoinHandle<()>;
 
-/// A replica that connects pings often, because it must notice a dead connection. This side only
-/// frees what such a connection holds.
+/// HTTP/2 keepalive interval on the server side of replica connections. It can be long: the
+/// connecting replica pings often to detect a dead connection, and the server only needs to free
+/// that connection's resources.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves replicas until `stop` is cancelled. Cancelling `cut` stops accepting connections.
@@ -62,9 +63,9 @@ pub(super) fn serve_clients(
     let admin = AdminServer::new(services.clone());
     let pacing =
         PacingServer::new(services.clone()).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
-    let declared = ConfigServer::new(services);
+    let config_server = ConfigServer::new(services);
     let server = rpc::tls::server().add_service(queue).add_service(admin);
-    let server = server.add_service(declared).add_service(records);
+    let server = server.add_service(config_server).add_service(records);
     let server = server.add_service(history.service()).add_service(pacing);
     let incoming = rpc::incoming(listener, config.tls.clone()).with_shutdown(cut);
     Ok(tokio::spawn(async move {

@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// Maximum events per round. They share one write and one set of messages, and this bounds a
-/// sender's delay.
+/// Maximum events handled in one call of the mailbox's worker. They share one log write and one set
+/// of messages, and the limit bounds how long a sender is delayed.
 const MAX_EVENTS_PER_ROUND: usize = 1024;
 
 /// Handles the events of a mailbox. It must not block: it also runs inside asynchronous tasks.
@@ -38,7 +38,8 @@ struct Shared<E> {
 
 struct Inbox<E> {
     events: VecDeque<E>,
-    /// `None` while a thread uses it, before it is started and after its end.
+    /// The idle worker. `None` while a thread is running it, before it is started and after it has
+    /// stopped.
     worker: Option<Box<dyn Worker<E>>>,
     due: Instant,
     /// Whether the dedicated thread is waiting for a sender to return the worker.
@@ -70,26 +71,29 @@ impl<E> Default for Mailbox<E> {
 impl<E> Mailbox<E> {
     /// Queues an event and wakes the worker's dedicated thread.
     pub fn send(&self, event: E) {
-        self.put(event);
+        self.enqueue(event);
         self.0.changed.notify_one();
     }
 
-    /// Handles an event in this thread, unless another one has the worker.
+    /// Queues an event and handles it on the current thread, unless another thread is running the
+    /// worker.
     pub fn handle(&self, event: E) {
-        self.put(event);
-        self.work();
+        self.enqueue(event);
+        self.process_pending();
     }
 
-    /// Adds an event and wakes nobody: [`Mailbox::work`] must follow.
-    pub fn put(&self, event: E) {
+    /// Queues an event without waking any thread. The caller must then call
+    /// [`Mailbox::process_pending`].
+    pub fn enqueue(&self, event: E) {
         let mut inbox = self.lock();
         if inbox.ended.is_none() {
             inbox.events.push_back(event);
         }
     }
 
-    /// Handles one round of waiting events in this thread, unless another one has the worker.
-    pub fn work(&self) {
+    /// Handles one batch of queued events on the current thread, unless another thread is running
+    /// the worker.
+    pub fn process_pending(&self) {
         let inbox = self.lock();
         if inbox.events.is_empty() || inbox.worker.is_none() {
             return;
@@ -107,7 +111,7 @@ impl<E> Mailbox<E> {
     /// Runs the current thread as the worker's dedicated thread until the worker stops.
     ///
     /// # Errors
-    /// [`Panicked`].
+    /// Returns [`Panicked`] if the worker panicked while running on a sender's thread.
     pub fn run(&self, worker: impl Worker<E> + 'static) -> Result<(), Panicked> {
         let changed = &self.0.changed;
         let mut inbox = self.lock();
@@ -165,7 +169,8 @@ impl<E> Drop for CloseGuard<'_, E> {
         if outcome.is_some() {
             let mut inbox = mailbox.lock();
             inbox.ended = outcome.take();
-            // Dropping an event may send another, so the lock goes first.
+            // Release the lock before dropping the unhandled events, because dropping one may send
+            // another.
             let unhandled = std::mem::take(&mut inbox.events);
             drop(inbox);
             drop(unhandled);

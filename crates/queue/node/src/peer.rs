@@ -24,7 +24,8 @@ use util::clock::unix_ms;
 
 use crate::directory::Directory;
 
-/// Maximum bytes of messages per frame: about a millisecond of link time.
+/// Maximum bytes of Raft messages batched into one gRPC message to a peer: about a millisecond of
+/// link time.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// Queue capacity of the bulk stream. Raft has at most 32 appends in flight per follower and group.
@@ -36,11 +37,11 @@ const SMALL_QUEUE: usize = 8192;
 /// Maximum bytes queued for a bulk stream. Further messages are dropped and resent by Raft.
 const BULK_BYTES_MAX: usize = 32 << 20;
 
-/// Frames handed to the HTTP/2 stream ahead of its window.
-const FRAMES_AHEAD: usize = 4;
+/// Number of Raft message batches buffered for the HTTP/2 stream beyond its flow-control window.
+const FRAME_BUFFER_CAPACITY: usize = 4;
 
 /// Pause before a broken stream is opened again.
-const RECONNECT: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum interval between frames on the small-message stream. Each carries this node's wall clock
 /// and disk status.
@@ -49,9 +50,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// A lost connection is logged after this long. A normal restart is quicker.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// This node's identity, included in every frame.
+/// This node's identity, included in every batch of Raft messages that it sends.
 #[derive(Clone)]
-pub struct Sender {
+pub struct SenderIdentity {
     /// Cluster ID.
     pub cluster_id: Bytes,
     /// Node ID.
@@ -60,11 +61,11 @@ pub struct Sender {
     pub incarnation: Bytes,
 }
 
-/// The streams to all other nodes. Nodes come and go while it runs.
+/// The Raft message streams to all other queue nodes. Nodes can be added and removed at runtime.
 #[derive(Clone)]
 pub struct Peers {
     links: Arc<RwLock<BTreeMap<u64, Link>>>,
-    own: Sender,
+    own: SenderIdentity,
     tls: Arc<NodeTls>,
     directory: Directory,
 }
@@ -79,7 +80,7 @@ struct Link {
 
 impl Peers {
     /// Creates the transport with no streams.
-    pub fn new(own: &Sender, tls: &Arc<NodeTls>, directory: &Directory) -> Peers {
+    pub fn new(own: &SenderIdentity, tls: &Arc<NodeTls>, directory: &Directory) -> Peers {
         Peers {
             links: Arc::default(),
             own: own.clone(),
@@ -94,9 +95,9 @@ impl Peers {
         links.get(&node).map(|link| link.route.clone())
     }
 
-    /// Opens streams to `others` (node id and address; an entry for this node is skipped), and
-    /// closes those to nodes that are not named or that moved. They connect, and reconnect, by
-    /// themselves. To be called inside a tokio runtime.
+    /// Opens streams to the nodes in `others` (node ID to address; this node is skipped), and
+    /// closes streams to nodes that are no longer listed or whose address changed. Streams connect
+    /// and reconnect automatically. Must be called inside a tokio runtime.
     pub fn update(&self, others: &BTreeMap<u64, String>) {
         let mut links = self.links.write();
         links.retain(|node, link| others.get(node) == Some(&link.address));
@@ -131,7 +132,8 @@ impl Peers {
         }
     }
 
-    /// Sends messages of groups, each to the node of its `to`. What has no room is dropped.
+    /// Sends each group's Raft message to the node in its `to` field. Messages are dropped if that
+    /// node's queue is full.
     pub fn send(&self, messages: impl Iterator<Item = (u32, Message)>) {
         use std::sync::atomic::Ordering;
         let links = self.links.read();
@@ -192,7 +194,7 @@ pub fn endpoint(address: &str) -> Result<tonic::transport::Endpoint, PeerError> 
 pub struct Route {
     to: u64,
     address: String,
-    own: Sender,
+    own: SenderIdentity,
     tls: Arc<NodeTls>,
     directory: Directory,
     /// Outage tracker shared by both streams.
@@ -200,7 +202,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// A new connection.
+    /// Opens a new connection to the peer.
     pub async fn connect(&self) -> Result<tonic::transport::Channel, PeerError> {
         let connector = rpc::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
         let endpoint = endpoint(&self.address)?;
@@ -231,7 +233,7 @@ impl Route {
             if mail.is_closed() {
                 return;
             }
-            tokio::time::sleep(RECONNECT).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -244,7 +246,7 @@ impl Route {
         let channel = self.connect().await?;
         let mut client =
             PeerClient::new(channel).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
-        let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
+        let (frames, outgoing) = mpsc::channel(FRAME_BUFFER_CAPACITY);
         let call = client.exchange(ReceiverStream::new(outgoing)).await?;
         let mut acks = call.into_inner();
         if let Some(time) = self.outage.record_success(Instant::now()) {
@@ -279,8 +281,8 @@ impl Route {
                 announce_at = now + STATUS_INTERVAL;
                 announced_leads = leads.borrow_and_update().clone();
             }
-            // Counted down as they leave the queue: a stream that breaks from here on loses them,
-            // and Raft repeats them.
+            // Subtract the messages' bytes as they leave the queue. If the stream breaks after this
+            // they are lost, and Raft resends them.
             batch.iter().for_each(|m| subtract_queued_bytes(bytes, m));
             let mut rest = std::mem::take(&mut batch).into_iter().peekable();
             loop {
@@ -305,7 +307,7 @@ impl Route {
         }
     }
 
-    /// An empty frame.
+    /// Builds a `PeerFrame` with this node's identity and status, and no Raft messages.
     pub fn frame(&self) -> v1::PeerFrame {
         v1::PeerFrame {
             cluster_id: self.own.cluster_id.clone(),
@@ -313,7 +315,7 @@ impl Route {
             to_node: self.to,
             from_incarnation: self.own.incarnation.clone(),
             wall_ms: unix_ms(),
-            full: self.directory.own_full(),
+            full: self.directory.is_own_disk_full(),
             messages: Vec::new(),
             leads: Vec::new(),
             state_machine: self.directory.own_state_machine(),

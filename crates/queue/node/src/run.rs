@@ -9,17 +9,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Error};
 use crate::listeners::{serve_clients, serve_peers};
-use crate::runtime::{FETCHES_AT_ONCE, Handshake, StopReason, Threads, quarantine, steer};
-use crate::serve::{LocalServices, PeerRunning, PeerServices, Services};
+use crate::runtime::{
+    CONCURRENT_FETCHES_MAX, Handshake, StopReason, Threads, placement_sync, quarantine,
+};
+use crate::serve::{LocalServices, PeerServices, RunningPeerState, Services};
 
 /// Delay before reopening a replica node that ran out of space.
 const REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 /// Consecutive "store in use" errors tolerated when reopening.
-const IN_USE_MAX: u32 = 12;
+const STORE_IN_USE_RETRIES_MAX: u32 = 12;
 
-/// If a write finds no space for this long, the replica node reopens. That drops unacknowledged
-/// mail which blocks the settles that would free space.
+/// If a log write finds no disk space for this long, the replica node reopens. That drops the
+/// unacknowledged mail that is blocking the delivery results which would free space.
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// [`NO_SPACE_TIMEOUT`] doubles up to this while reopening does not help, as when the blocked mail
@@ -30,11 +32,11 @@ const NO_SPACE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// milliseconds.
 const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Runs a queue node until `shutdown`. `ready` is true while every group has a leader that this
-/// node knows.
+/// Runs a queue node until `shutdown` is cancelled. `ready` is true while this node knows a leader
+/// for every Raft group.
 ///
 /// # Errors
-/// [`Error`]: it could not start, or it stopped for good.
+/// Returns an [`Error`] if the node cannot start or has stopped permanently.
 pub async fn run(
     config: Config,
     shutdown: CancellationToken,
@@ -42,7 +44,7 @@ pub async fn run(
 ) -> Result<(), Error> {
     config.validate()?;
     let mut no_space_timeout = NO_SPACE_TIMEOUT;
-    let (mut again, mut in_use) = (false, 0);
+    let (mut is_reopening, mut in_use) = (false, 0);
     loop {
         let opened = Instant::now();
         let end = run_once(&config, &shutdown, &ready, no_space_timeout).await;
@@ -59,7 +61,9 @@ pub async fn run(
             }
             // The previous run releases the store shortly. If another process holds it, this fails
             // after a minute.
-            Err(Error::Store(StoreError::InUse(dir))) if in_use < IN_USE_MAX && again => {
+            Err(Error::Store(StoreError::InUse(dir)))
+                if in_use < STORE_IN_USE_RETRIES_MAX && is_reopening =>
+            {
                 in_use += 1;
                 tracing::warn!(dir = %dir.display(), "the metadata store is still in use; tried again in 5 s");
             }
@@ -70,7 +74,7 @@ pub async fn run(
             Ok(StopReason::Shutdown) => return Ok(()),
             Err(error) => return Err(error),
         }
-        again = true;
+        is_reopening = true;
         ready.send_replace(false);
         tokio::select! {
             () = tokio::time::sleep(REOPEN_DELAY) => {}
@@ -106,35 +110,38 @@ async fn run_once(
         () = shutdown.cancelled() => return Ok(StopReason::Shutdown),
     }
     let node = Threads::start(config, &handshake, no_space_timeout).await?;
-    let steered = steer::SteerHandler {
+    let steered = placement_sync::PlacementHandler {
         handshake: handshake.clone(),
-        mailboxes: node.mail.clone(),
+        mailboxes: node.mailboxes.clone(),
         peers: node.peers.clone(),
         history: node.history.clone(),
         directory: node.directory.clone(),
     };
-    let steering = tokio::spawn(steer::steer(
+    let steering = tokio::spawn(placement_sync::run_placement_sync(
         config.clone(),
         steered.clone(),
         node.orders.clone(),
     ));
-    let _ = running.set(PeerRunning {
-        mailboxes: node.mail.clone(),
+    let _ = running.set(RunningPeerState {
+        mailboxes: node.mailboxes.clone(),
         directory: node.directory.clone(),
         health: node.health.clone(),
-        steer_handler: steered,
+        placement_handler: steered,
         reader: node.reader.clone(),
-        fetches: Arc::new(tokio::sync::Semaphore::new(FETCHES_AT_ONCE)),
+        fetch_permits: Arc::new(tokio::sync::Semaphore::new(CONCURRENT_FETCHES_MAX)),
         snapshots: node.snapshots.clone(),
     });
-    let mending = node.mender.clone().run(node.mail.clone(), node.log.clone());
-    let mending = tokio::spawn(mending);
+    let repair_task = node
+        .body_repairer
+        .clone()
+        .run(node.mailboxes.clone(), node.log.clone());
+    let repair_task = tokio::spawn(repair_task);
     let introductions = tokio::spawn(handshake.clone().run_introductions(config.clone()));
     let services = Services::new(
-        node.mail.clone(),
+        node.mailboxes.clone(),
         node.directory.clone(),
         node.bodies.clone(),
-        node.mender.clone(),
+        node.body_repairer.clone(),
         node.health.clone(),
         node.config_broadcaster.clone(),
         config.shards,
@@ -160,9 +167,9 @@ async fn run_once(
     let groups = config.shards as usize + 1;
     let mut stopped = node.health.watch();
     let mut topology = node.directory.watch();
-    let mut news = handshake.watch_membership();
+    let mut membership_updates = handshake.watch_membership();
     loop {
-        let refused = news.borrow_and_update().refused.clone();
+        let refused = membership_updates.borrow_and_update().refused.clone();
         if !refused.is_empty() {
             node.health.stop_permanently(&refused);
         }
@@ -177,7 +184,7 @@ async fn run_once(
         );
         tokio::select! {
             _ = topology.changed() => {}
-            _ = news.changed() => {}
+            _ = membership_updates.changed() => {}
             _ = stopped.wait_for(Option::is_some) => break,
             () = shutdown.cancelled() => break,
         }
@@ -185,14 +192,14 @@ async fn run_once(
     ready.send_replace(false);
     introductions.abort();
     steering.abort();
-    mending.abort();
+    repair_task.abort();
     history_upkeep.abort();
     let health = node.health.clone();
     let outcome = node
         .shutdown(shutdown.is_cancelled() && handshake.addresses(config).len() > 1)
         .await;
     if let Some(reason) = health.stopped().filter(|_| health.quarantined()) {
-        quarantine::mark(&config.dir, &reason);
+        quarantine::write_marker(&config.dir, &reason);
     }
     stop_servers.cancel();
     let servers = async {

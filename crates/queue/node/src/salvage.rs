@@ -15,20 +15,21 @@ use bytes::{Bytes, BytesMut};
 use message::Ulid;
 use queue::control::group_of;
 use queue::{Item, ItemId, Message, Recipient, Rows};
-use replica::state::{FLUSH_BYTES, GroupState, Store, StoreConfig};
+use replica::state::{FLUSH_BYTES, GroupState, MetadataStore, StoreConfig};
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 use wal::{EntryKind, RealDisk, SalvageScan};
 
 use crate::identity::{DirError, Lock};
 use crate::runtime::track_body_locations;
 
-/// Messages per table read.
-const PAGE: usize = 256;
+/// Number of messages read from the metadata store at a time.
+const PAGE_SIZE: usize = 256;
 
 /// Why a message's body cannot be recovered.
 #[derive(Debug, thiserror::Error)]
-pub enum LostBody {
-    /// Neither the metadata nor the log locates one of its entries.
+pub enum BodyRecoveryError {
+    /// Neither the metadata nor the log has the location of a log entry that holds part of the
+    /// body.
     #[error("entry {index} of group {group}: nothing says where it lies")]
     NoLocation {
         /// The Raft group.
@@ -36,10 +37,10 @@ pub enum LostBody {
         /// The index of the entry.
         index: u64,
     },
-    /// One of its entries is unreadable.
+    /// A log entry that holds part of the body is unreadable.
     #[error(transparent)]
     Read(#[from] wal::SalvageReadError),
-    /// An entry is shorter than the message row says.
+    /// A log entry is shorter than the byte range that the stored message refers to.
     #[error("the reference reaches beyond the entry's data")]
     OutOfRange,
     /// The assembled body does not match its digest.
@@ -55,9 +56,9 @@ pub struct SalvagedMessage {
     /// The message envelope.
     pub message: Arc<Message>,
     /// The remaining queue items and their recipients.
-    pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
+    pub read_items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
     /// The message content, or a description of the part that is unreadable.
-    pub body: Result<Bytes, LostBody>,
+    pub read_body: Result<Bytes, BodyRecoveryError>,
 }
 
 /// An error that prevents salvage from starting or continuing.
@@ -94,11 +95,11 @@ pub fn salvage(
 ) -> Result<Vec<String>, SalvageError> {
     let _lock = Lock::acquire_read_only(data)?;
     let log = data.join("log");
-    let survey = SalvageScan::scan(&RealDisk, &log).map_err(io_at(&log))?;
-    let mut problems = survey.gaps.clone();
-    let store = metadata(data, work, &mut problems)?;
+    let log_scan = SalvageScan::scan(&RealDisk, &log).map_err(io_error_at(&log))?;
+    let mut problems = log_scan.gaps.clone();
+    let store = open_metadata_copy(data, work, &mut problems)?;
     let mut groups: BTreeSet<u32> = store.groups();
-    groups.extend(survey.groups.keys());
+    groups.extend(log_scan.groups.keys());
     // Skip leftovers of replicas that were removed from this node.
     let here = store.replicas()?;
     groups.retain(|replica| {
@@ -107,8 +108,8 @@ pub fn salvage(
     for replica in groups {
         let group = group_of(replica);
         let mut rows = store.group(replica)?;
-        replay(&store, &mut rows, &survey, &mut problems)?;
-        messages(&mut rows, &survey, &mut on_message)?;
+        replay(&store, &mut rows, &log_scan, &mut problems)?;
+        salvage_messages(&mut rows, &log_scan, &mut on_message)?;
         if let Some(error) = rows.error() {
             problems.push(format!("group {group}: {error}; messages may be missing"));
         }
@@ -117,37 +118,45 @@ pub fn salvage(
 }
 
 /// Opens a copy of the metadata, or an empty store if it is unusable.
-fn metadata(data: &Path, work: &Path, problems: &mut Vec<String>) -> Result<Store, SalvageError> {
+fn open_metadata_copy(
+    data: &Path,
+    work: &Path,
+    problems: &mut Vec<String>,
+) -> Result<MetadataStore, SalvageError> {
     let (from, copy) = (data.join("meta"), work.join("copy"));
-    fs::create_dir_all(&copy).map_err(io_at(&copy))?;
+    fs::create_dir_all(&copy).map_err(io_error_at(&copy))?;
     let copied = copy_all(&from, &copy.join("meta"));
     // Use a separate thread because fjall may panic on corrupt files.
-    let open = || Store::open(&copy, StoreConfig::default()).map_err(|error| error.to_string());
+    let open =
+        || MetadataStore::open(&copy, StoreConfig::default()).map_err(|error| error.to_string());
     let opened = copied.map_err(|error| error.to_string()).and_then(|()| {
         let opened = std::thread::scope(|scope| scope.spawn(open).join());
         opened.unwrap_or_else(|_| Err("reading them ended in a panic, see above".into()))
     });
     match opened {
         Ok(store) => Ok(store),
-        Err(why) => {
+        Err(reason) => {
             problems.push(format!(
-                "the metadata cannot be used ({why}): what follows comes from the log alone, and may have been delivered \
+                "the metadata cannot be used ({reason}): what follows comes from the log alone, and may have been delivered \
                  already"
             ));
-            Ok(Store::open(&work.join("empty"), StoreConfig::default())?)
+            Ok(MetadataStore::open(
+                &work.join("empty"),
+                StoreConfig::default(),
+            )?)
         }
     }
 }
 
 fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
-    fs::create_dir_all(to).map_err(io_at(to))?;
-    for entry in fs::read_dir(from).map_err(io_at(from))? {
-        let entry = entry.map_err(io_at(from))?;
+    fs::create_dir_all(to).map_err(io_error_at(to))?;
+    for entry in fs::read_dir(from).map_err(io_error_at(from))? {
+        let entry = entry.map_err(io_error_at(from))?;
         let (path, target) = (entry.path(), to.join(entry.file_name()));
-        match entry.file_type().map_err(io_at(&path))?.is_dir() {
+        match entry.file_type().map_err(io_error_at(&path))?.is_dir() {
             true => copy_all(&path, &target)?,
             // Journals are preallocated and nearly empty, so each copy may take about 64 MiB.
-            false => drop(fs::copy(&path, &target).map_err(io_at(&path))?),
+            false => drop(fs::copy(&path, &target).map_err(io_error_at(&path))?),
         }
     }
     Ok(())
@@ -155,13 +164,13 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
 
 /// Applies log entries that are newer than the metadata.
 fn replay(
-    store: &Store,
+    store: &MetadataStore,
     rows: &mut GroupState,
-    survey: &SalvageScan,
+    log_scan: &SalvageScan,
     problems: &mut Vec<String>,
 ) -> Result<(), SalvageError> {
     let (replica, group) = (rows.group(), group_of(rows.group()));
-    let Some(entries) = survey.groups.get(&replica) else {
+    let Some(entries) = log_scan.groups.get(&replica) else {
         return Ok(());
     };
     let applied = rows.applied().0;
@@ -174,7 +183,7 @@ fn replay(
             ));
         }
         expected = index + 1;
-        let command = match survey.read(entry.location, replica, index) {
+        let command = match log_scan.read(entry.location, replica, index) {
             Ok((context, _)) if entry.kind == EntryKind::Normal && !context.is_empty() => {
                 decode(&context, STATE_MACHINE_VERSION).map_err(|error| error.to_string())
             }
@@ -186,8 +195,8 @@ fn replay(
                 let effects = queue::apply(rows, index, &facts);
                 track_body_locations(rows, index, Some(entry.location), &effects);
             }
-            Err(why) => problems.push(format!(
-                "entry {index} of group {group}: {why}; what it did is not known"
+            Err(reason) => problems.push(format!(
+                "entry {index} of group {group}: {reason}; what it did is not known"
             )),
         }
         rows.set_applied(index, entry.term);
@@ -200,29 +209,29 @@ fn replay(
     Ok(())
 }
 
-fn messages(
+fn salvage_messages(
     rows: &mut GroupState,
-    survey: &SalvageScan,
+    log_scan: &SalvageScan,
     on_message: &mut impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
 ) -> Result<(), SalvageError> {
     let mut from: Option<Ulid> = None;
     loop {
-        let page = rows.messages().range(from.as_ref(), PAGE);
+        let page = rows.messages().range(from.as_ref(), PAGE_SIZE);
         let Some(last) = page.last().map(|(id, _)| *id) else {
             return Ok(());
         };
-        let whole = page.len() < PAGE;
+        let whole = page.len() < PAGE_SIZE;
         for (id, message) in page {
             if from == Some(id) {
                 continue;
             }
-            let body = body(rows, survey, &message);
-            let items = items(rows, id, &message);
+            let read_body = body(rows, log_scan, &message);
+            let read_items = items(rows, id, &message);
             on_message(SalvagedMessage {
                 id,
                 message,
-                items,
-                body,
+                read_items,
+                read_body,
             })?;
         }
         if whole || from == Some(last) {
@@ -238,8 +247,10 @@ fn items(
     row: &Message,
 ) -> Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)> {
     let first = ItemId { message, number: 0 };
-    let items = rows.items().range(Some(&first), row.items_left as usize);
-    let own = items.into_iter().filter(|(id, _)| id.message == message);
+    let read_items = rows.items().range(Some(&first), row.items_left as usize);
+    let own = read_items
+        .into_iter()
+        .filter(|(id, _)| id.message == message);
     own.collect::<Vec<_>>()
         .into_iter()
         .map(|(item, row)| {
@@ -252,30 +263,34 @@ fn items(
         .collect()
 }
 
-fn body(rows: &GroupState, survey: &SalvageScan, message: &Message) -> Result<Bytes, LostBody> {
+fn body(
+    rows: &GroupState,
+    log_scan: &SalvageScan,
+    message: &Message,
+) -> Result<Bytes, BodyRecoveryError> {
     let (replica, group) = (rows.group(), group_of(rows.group()));
     let mut whole = BytesMut::new();
     for extent in &message.body {
         let Some(location) = rows.locate(extent.index) else {
-            return Err(LostBody::NoLocation {
+            return Err(BodyRecoveryError::NoLocation {
                 group,
                 index: extent.index,
             });
         };
-        let (_, data) = survey.read(location, replica, extent.index)?;
+        let (_, data) = log_scan.read(location, replica, extent.index)?;
         let from = extent.offset as usize;
         let piece = data
             .get(from..)
             .and_then(|d| d.get(..extent.length as usize));
-        whole.extend_from_slice(piece.ok_or(LostBody::OutOfRange)?);
+        whole.extend_from_slice(piece.ok_or(BodyRecoveryError::OutOfRange)?);
     }
     match message.body_digest().matches(&whole) {
         true => Ok(whole.freeze()),
-        false => Err(LostBody::DigestMismatch),
+        false => Err(BodyRecoveryError::DigestMismatch),
     }
 }
 
-fn io_at(path: &Path) -> impl FnOnce(io::Error) -> SalvageError {
+fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> SalvageError {
     let path = path.to_owned();
     move |source| SalvageError::Io { path, source }
 }

@@ -39,8 +39,8 @@ impl From<&ConfState> for Membership {
     }
 }
 
-/// Whether `full` voters with a full disk leave no majority of the `voters` with room. Such a group
-/// accepts no new mail.
+/// Returns whether so many voters have a full disk that the rest are not a majority. `voters` is
+/// the total count and `full` the count with a full disk. Such a group accepts no new mail.
 pub fn majority_full(voters: usize, full: usize) -> bool {
     full > 0 && voters.saturating_sub(full) <= voters / 2
 }

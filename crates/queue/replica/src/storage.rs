@@ -1,5 +1,5 @@
 //! The raft-rs view of a group's log: an in-memory index of the untruncated entries, plus an entry
-//! cache. It never touches the disk. Uncached entries are requested from the driver (see
+//! cache. It never touches the disk. Uncached entries are requested from the caller (see
 //! [`GroupLog::take_fetch_requests`]), or returned without their payload when Raft needs only their
 //! position.
 
@@ -15,7 +15,7 @@ use raft::eraftpb::{ConfState, Entry as RaftEntry, HardState as RaftHardState, S
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
 
-use budget::{ENTRY_OVERHEAD, weight};
+use budget::{ENTRY_OVERHEAD, cached_entry_bytes};
 use convert::{entry_type_of, kind_of};
 
 use crate::membership::Membership;
@@ -53,13 +53,13 @@ impl EntryMeta {
 
 /// Entries that were submitted in one write and are not durable.
 #[derive(Debug)]
-struct Pending {
+struct PendingWrite {
     number: u64,
     first: u64,
     last: u64,
 }
 
-/// A read that Raft waits for.
+/// A request from Raft for uncached entries that must be read from disk.
 #[derive(Debug)]
 pub(crate) struct FetchRequest {
     pub(crate) low: u64,
@@ -71,22 +71,23 @@ pub(crate) struct FetchRequest {
 /// The log of one group as Raft sees it.
 #[derive(Debug)]
 pub struct GroupLog {
-    /// Index and term of the entry before the first: Raft matches against it.
-    before: (u64, u64),
-    slots: VecDeque<EntryMeta>,
+    /// Index and term of the entry just before the first one in the log. Raft needs it for log
+    /// matching.
+    last_truncated: (u64, u64),
+    entry_metas: VecDeque<EntryMeta>,
     cached: BTreeMap<u64, (Bytes, Bytes)>,
     cached_bytes: usize,
     budget: Arc<CacheBudget>,
-    /// Entries from here on stay cached although they are on disk.
+    /// Entries from this index on stay cached even after they are on disk.
     pinned_from: u64,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingWrite>,
     hard_state: RaftHardState,
     conf_state: ConfState,
     /// Entries read from disk for lagging followers. Dropped once Raft has had the chance to send
     /// them.
     fetched: BTreeMap<u64, (Bytes, Bytes)>,
-    wanted: RefCell<Vec<FetchRequest>>,
-    offers: Offers,
+    fetch_requests: RefCell<Vec<FetchRequest>>,
+    offers: SnapshotOffers,
 }
 
 impl GroupLog {
@@ -98,8 +99,8 @@ impl GroupLog {
     /// A log whose first entry will follow the one of this index and term.
     pub fn starting_after(index: u64, term: u64, budget: Arc<CacheBudget>) -> GroupLog {
         GroupLog {
-            before: (index, term),
-            slots: VecDeque::new(),
+            last_truncated: (index, term),
+            entry_metas: VecDeque::new(),
             cached: BTreeMap::new(),
             cached_bytes: 0,
             budget,
@@ -108,8 +109,8 @@ impl GroupLog {
             hard_state: RaftHardState::default(),
             conf_state: ConfState::default(),
             fetched: BTreeMap::new(),
-            wanted: RefCell::new(Vec::new()),
-            offers: Offers::default(),
+            fetch_requests: RefCell::new(Vec::new()),
+            offers: SnapshotOffers::default(),
         }
     }
 
@@ -140,7 +141,7 @@ impl GroupLog {
                 data_len,
                 ..
             } = location;
-            log.slots.push_back(EntryMeta {
+            log.entry_metas.push_back(EntryMeta {
                 term,
                 kind,
                 context_len,
@@ -155,37 +156,37 @@ impl GroupLog {
         Ok(log)
     }
 
-    /// First index that is kept; one past [`GroupLog::last`] when there is none.
+    /// Returns the first index in the log, or one past [`GroupLog::last`] if the log is empty.
     pub fn first(&self) -> u64 {
-        self.before.0 + 1
+        self.last_truncated.0 + 1
     }
 
-    /// Last index.
+    /// Returns the index of the last entry in the log.
     pub fn last(&self) -> u64 {
-        self.before.0 + self.slots.len() as u64
+        self.last_truncated.0 + self.entry_metas.len() as u64
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&EntryMeta> {
+    pub(crate) fn entry_meta(&self, index: u64) -> Option<&EntryMeta> {
         let at = index.checked_sub(self.first())?;
-        self.slots.get(usize::try_from(at).ok()?)
+        self.entry_metas.get(usize::try_from(at).ok()?)
     }
 
-    /// Term of an entry of the window, or of the one before it.
+    /// Returns the term of an entry in the log or of the last truncated entry.
     pub fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.last_truncated.0 {
+            return Some(self.last_truncated.1);
         }
-        self.slot(index).map(|slot| slot.term)
+        self.entry_meta(index).map(|slot| slot.term)
     }
 
     /// Returns an entry's location, or `None` if it is not yet durable or not in the log.
     pub fn location(&self, index: u64) -> Option<Location> {
-        self.slot(index)?.location
+        self.entry_meta(index)?.location
     }
 
-    /// Context and data while they are in RAM.
+    /// Returns an entry's context and data if they are cached in memory.
     pub fn cached(&self, index: u64) -> Option<(Bytes, Bytes)> {
-        let slot = self.slot(index)?;
+        let slot = self.entry_meta(index)?;
         if slot.context_len == 0 && slot.data_len == 0 {
             return Some((Bytes::new(), Bytes::new()));
         }
@@ -210,7 +211,7 @@ impl GroupLog {
             return;
         };
         assert!(
-            first.index > self.before.0 && first.index <= self.last() + 1,
+            first.index > self.last_truncated.0 && first.index <= self.last() + 1,
             "Raft appends {} to a log of {}..={}",
             first.index,
             self.first(),
@@ -218,7 +219,7 @@ impl GroupLog {
         );
         self.remove_from(first.index);
         for entry in entries {
-            self.slots.push_back(EntryMeta {
+            self.entry_metas.push_back(EntryMeta {
                 term: entry.term,
                 kind: kind_of(entry.get_entry_type()),
                 context_len: entry.context.len() as u32,
@@ -227,7 +228,7 @@ impl GroupLog {
             });
             self.cache(entry.index, entry.context.clone(), entry.data.clone());
         }
-        self.pending.push_back(Pending {
+        self.pending.push_back(PendingWrite {
             number,
             first: first.index,
             last: last.index,
@@ -238,9 +239,9 @@ impl GroupLog {
     /// Removes the entries from `index` on. In-flight writes also drop those indexes, so that a
     /// late location is not assigned to a replacement entry.
     fn remove_from(&mut self, index: u64) {
-        self.slots.truncate((index - self.first()) as usize);
+        self.entry_metas.truncate((index - self.first()) as usize);
         for (_, (context, data)) in self.cached.split_off(&index) {
-            self.uncount(&context, &data);
+            self.release_cache_bytes(&context, &data);
         }
         self.fetched.split_off(&index);
         for pending in &mut self.pending {
@@ -260,7 +261,7 @@ impl GroupLog {
                 .filter(|(index, _)| (first..=last).contains(index))
             {
                 let at = index.checked_sub(self.first()).map(|at| at as usize);
-                if let Some(slot) = at.and_then(|at| self.slots.get_mut(at)) {
+                if let Some(slot) = at.and_then(|at| self.entry_metas.get_mut(at)) {
                     slot.location = Some(location);
                 }
             }
@@ -272,7 +273,7 @@ impl GroupLog {
     /// Updates an entry's location after garbage collection moved it.
     pub(crate) fn relocated(&mut self, index: u64, old: Location, new: Location) {
         let at = index.checked_sub(self.first()).map(|at| at as usize);
-        if let Some(slot) = at.and_then(|at| self.slots.get_mut(at))
+        if let Some(slot) = at.and_then(|at| self.entry_metas.get_mut(at))
             && slot.location == Some(old)
         {
             slot.location = Some(new);
@@ -281,21 +282,21 @@ impl GroupLog {
 
     /// Drops everything up to `upto`, which must be applied.
     pub(crate) fn truncate_to(&mut self, upto: u64) {
-        while self.before.0 < upto {
-            let Some(slot) = self.slots.pop_front() else {
+        while self.last_truncated.0 < upto {
+            let Some(slot) = self.entry_metas.pop_front() else {
                 break;
             };
-            self.before = (self.before.0 + 1, slot.term);
-            if let Some((context, data)) = self.cached.remove(&self.before.0) {
-                self.uncount(&context, &data);
+            self.last_truncated = (self.last_truncated.0 + 1, slot.term);
+            if let Some((context, data)) = self.cached.remove(&self.last_truncated.0) {
+                self.release_cache_bytes(&context, &data);
             }
         }
         self.fetched = self.fetched.split_off(&self.first());
     }
 
-    /// Reads that Raft asked for since the last call.
+    /// Takes the disk reads that Raft has requested since the last call.
     pub(crate) fn take_fetch_requests(&mut self) -> Vec<FetchRequest> {
-        std::mem::take(self.wanted.get_mut())
+        std::mem::take(self.fetch_requests.get_mut())
     }
 
     /// Makes an entry read from disk available to [`Storage::entries`].
@@ -324,12 +325,15 @@ impl GroupLog {
         }
     }
 
-    /// Whole entries from `low` on, up to the first that is not in RAM.
+    /// Returns entries with their payloads from `low` on, stopping at the first that is not in
+    /// memory.
     fn entries_with_payload(&self, low: u64, high: u64, max: u64) -> Vec<RaftEntry> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in low..high {
-            let Some(slot) = self.slot(index) else { break };
+            let Some(slot) = self.entry_meta(index) else {
+                break;
+            };
             bytes += slot.bytes();
             if !entries.is_empty() && bytes > max {
                 break;
@@ -356,17 +360,19 @@ impl GroupLog {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in low..high {
-            let Some(slot) = self.slot(index) else { break };
+            let Some(slot) = self.entry_meta(index) else {
+                break;
+            };
             bytes += slot.bytes();
             if !entries.is_empty() && bytes > max {
                 break;
             }
-            let octets = if payload(index, slot) {
+            let payload_bytes = if payload(index, slot) {
                 self.cached(index)
             } else {
                 None
             };
-            entries.push(self.entry(index, slot, octets));
+            entries.push(self.entry(index, slot, payload_bytes));
         }
         entries
     }
@@ -413,7 +419,7 @@ impl Storage for GroupLog {
         let max = max.unwrap_or(u64::MAX);
         let entries = self.entries_with_payload(low, high, max);
         if entries.is_empty() && low < high {
-            self.wanted.borrow_mut().push(FetchRequest {
+            self.fetch_requests.borrow_mut().push(FetchRequest {
                 low,
                 high,
                 max_bytes: max,
@@ -427,7 +433,7 @@ impl Storage for GroupLog {
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.term_of(index) {
             Some(term) => Ok(term),
-            None if index < self.before.0 => Err(StorageError::Compacted.into()),
+            None if index < self.last_truncated.0 => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
@@ -441,11 +447,11 @@ impl Storage for GroupLog {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        self.give_snapshot(request_index, to)
+        self.offered_snapshot(request_index, to)
     }
 }
 
-/// Which entries of a log stay in RAM.
+/// Management of the in-memory entry cache.
 impl GroupLog {
     /// Keeps entries from `index` on cached. A leader's proposals must keep their data until
     /// dispatched, when raft-rs subtracts it from the uncommitted size; otherwise it would accept
@@ -460,7 +466,7 @@ impl GroupLog {
         self.budget.is_exhausted()
     }
 
-    /// Makes room, from the oldest on, if the node's budget is used up.
+    /// Evicts cached entries, oldest first, while the node's cache budget is exceeded.
     pub(crate) fn evict(&mut self) {
         debug_assert_eq!(
             self.cached.is_empty(),
@@ -477,7 +483,7 @@ impl GroupLog {
                 break;
             }
             if self.is_evictable(index) {
-                over = over.saturating_sub(weight(context, data));
+                over = over.saturating_sub(cached_entry_bytes(context, data));
                 gone.push(index);
             }
         }
@@ -492,14 +498,14 @@ impl GroupLog {
     }
 
     fn is_evictable(&self, index: u64) -> bool {
-        self.slot(index)
+        self.entry_meta(index)
             .is_none_or(|slot| slot.location.is_some() && slot.kind == EntryKind::Normal)
     }
 
     fn uncache(&mut self, indexes: Vec<u64>) {
         for index in indexes {
             if let Some((context, data)) = self.cached.remove(&index) {
-                self.uncount(&context, &data);
+                self.release_cache_bytes(&context, &data);
             }
         }
     }
@@ -508,16 +514,16 @@ impl GroupLog {
         if context.is_empty() && data.is_empty() {
             return;
         }
-        self.cached_bytes += weight(&context, &data);
-        self.budget.take(weight(&context, &data));
+        self.cached_bytes += cached_entry_bytes(&context, &data);
+        self.budget.reserve(cached_entry_bytes(&context, &data));
         if let Some((context, data)) = self.cached.insert(index, (context, data)) {
-            self.uncount(&context, &data);
+            self.release_cache_bytes(&context, &data);
         }
     }
 
-    fn uncount(&mut self, context: &Bytes, data: &Bytes) {
-        self.cached_bytes -= weight(context, data);
-        self.budget.release(weight(context, data));
+    fn release_cache_bytes(&mut self, context: &Bytes, data: &Bytes) {
+        self.cached_bytes -= cached_entry_bytes(context, data);
+        self.budget.release(cached_entry_bytes(context, data));
     }
 }
 
@@ -526,43 +532,43 @@ impl GroupLog {
 impl GroupLog {
     /// Returns the snapshot prepared for a peer. The only allowed error is "temporarily
     /// unavailable"; raft-rs treats any other as fatal.
-    fn give_snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+    fn offered_snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |s: &&Snapshot| {
             let index = s.get_metadata().index;
             index >= request_index && index + 1 >= self.first()
         };
-        if let Some(snapshot) = self.offers.made.get(&to).filter(fits) {
+        if let Some(snapshot) = self.offers.prepared.get(&to).filter(fits) {
             return Ok(snapshot.clone());
         }
-        self.offers.wanted.borrow_mut().insert(to);
+        self.offers.requested.borrow_mut().insert(to);
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 
-    /// Puts a snapshot where Raft finds it for this peer.
-    pub(crate) fn offer(&mut self, to: u64, snapshot: Snapshot) {
-        self.offers.made.insert(to, snapshot);
+    /// Makes a snapshot available for Raft to send to peer `to`.
+    pub(crate) fn offer_snapshot(&mut self, to: u64, snapshot: Snapshot) {
+        self.offers.prepared.insert(to, snapshot);
     }
 
-    /// Ends an offer.
-    pub(crate) fn withdraw(&mut self, to: u64) {
-        self.offers.made.remove(&to);
+    /// Removes the snapshot that was made available for peer `to`.
+    pub(crate) fn withdraw_snapshot(&mut self, to: u64) {
+        self.offers.prepared.remove(&to);
     }
 
-    /// Peers for whom Raft asked since the last call.
+    /// Takes the peers for which Raft has requested a snapshot since the last call.
     pub(crate) fn take_wanted_snapshots(&mut self) -> BTreeSet<u64> {
-        std::mem::take(self.offers.wanted.get_mut())
+        std::mem::take(self.offers.requested.get_mut())
     }
 
     /// Resets the log to a snapshot and returns the snapshot's membership.
     pub(crate) fn reset_to(&mut self, snapshot: &Snapshot) -> Membership {
         let of = snapshot.get_metadata();
-        self.before = (of.index, of.term);
-        self.slots.clear();
+        self.last_truncated = (of.index, of.term);
+        self.entry_metas.clear();
         for (_, (context, data)) in std::mem::take(&mut self.cached) {
-            self.uncount(&context, &data);
+            self.release_cache_bytes(&context, &data);
         }
         self.fetched.clear();
-        // Whatever is being written of the old log has no place in the new one.
+        // Forget writes in flight, because they belong to the old log.
         self.pending.clear();
         self.set_conf_state(of.get_conf_state().clone());
         Membership::from(of.get_conf_state())
@@ -571,7 +577,7 @@ impl GroupLog {
 
 /// Prepared snapshots and pending requests, by peer.
 #[derive(Debug, Default)]
-struct Offers {
-    made: BTreeMap<u64, Snapshot>,
-    wanted: RefCell<BTreeSet<u64>>,
+struct SnapshotOffers {
+    prepared: BTreeMap<u64, Snapshot>,
+    requested: RefCell<BTreeSet<u64>>,
 }

@@ -24,13 +24,13 @@ impl Drain for ToTracing {
         match record.level() {
             Level::Critical | Level::Error if tracing::enabled!(target: "raft", tracing::Level::ERROR) =>
             {
-                tracing::error!(target: "raft", group, peer, "{}", text(record));
+                tracing::error!(target: "raft", group, peer, "{}", format_record(record));
             }
             Level::Warning if tracing::enabled!(target: "raft", tracing::Level::WARN) => {
-                tracing::warn!(target: "raft", group, peer, "{}", text(record));
+                tracing::warn!(target: "raft", group, peer, "{}", format_record(record));
             }
             Level::Info if tracing::enabled!(target: "raft", tracing::Level::INFO) => {
-                tracing::info!(target: "raft", group, peer, "{}", text(record));
+                tracing::info!(target: "raft", group, peer, "{}", format_record(record));
             }
             _ => {}
         }
@@ -42,8 +42,8 @@ impl Drain for ToTracing {
     }
 }
 
-/// The message with its key-value pairs.
-fn text(record: &Record<'_>) -> String {
+/// Formats a log record's message followed by its key-value pairs.
+fn format_record(record: &Record<'_>) -> String {
     let mut line = Line(record.msg().to_string());
     // A value that cannot be formatted is left out: the message itself is what matters.
     let _ = slog::KV::serialize(&record.kv(), record, &mut line);

@@ -8,38 +8,39 @@ use bytes::Bytes;
 use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
 use message::{Digest, Ulid};
 
-use crate::history::{Recorder, Subject, attempt, attempt_count};
+use crate::history::{EventRecorder, EventSubject, attempt, attempt_count};
 use crate::planted::{Mutation, opinion, planted};
-use crate::record_quota::{growth, tenant_of, usage, usage_key};
+use crate::record_quota::{size_delta, tenant_of, usage, usage_key};
 use crate::records::{
     RECORDS_EXPIRED_MAX, RECORDS_MAX, Record, RecordBatch, RecordChanges, RecordWrite,
     RecordsOutcome,
 };
 use crate::{
-    Admin, AdminAction, AdminOutcome, Append, Command, DestinationCounts, DueKey, Effect,
-    ExpressGrant, Extent, Finished, ForgetKey, GrantBatch, InFlight, Item, ItemFacts, ItemId,
-    ItemState, ItemTimer, KeptItem, LeaseBatch, LeaseSession, LeaseSessionId, LeaseToken, LogEntry,
-    Message, MessageFacts, MessageOutcome, MessageReport, OpenSession, PendingAction, PendingDsn,
-    Recipient, RecipientId, RecipientResult, Report, ReportedItem, Rows, SettleItem, SettleOutcome,
-    ShardState, TimerKey, Timestamp, Upload, Verdict, version,
+    AdminAction, AdminItemsCommand, AdminOutcome, Append, CarriedOverLease, Command,
+    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, Effect, ExpressGrant, Extent,
+    GrantBatch, InFlight, Item, ItemEnvelope, ItemId, ItemState, ItemTimer, LeaseBatch,
+    LeaseSession, LeaseSessionId, LeaseToken, LogEntry, Message, MessageDsnCommand,
+    MessageEnvelope, MessageOutcome, OpenSession, PendingAction, PendingDsn, QueuedDsn, Recipient,
+    RecipientId, RecipientResult, ReportedItem, Rows, SettleItem, SettleOutcome, ShardState,
+    TimerKey, Timestamp, Upload, Verdict, version,
 };
 
 /// How long a finished message's ID is retained after its Append, in ms of cluster time. An edge
 /// retries an ID for 120 s; the rest is margin for a stalled client.
 pub const DEDUPE_MS: u64 = 30 * 60 * 1000;
 
-/// Maximum `finished` rows swept per log entry. An entry appends one message, so this keeps up
-/// easily.
-const SWEEP_ROWS_MAX: usize = 16;
+/// Maximum number of expired dedupe records (`finished` rows) removed per log entry. An entry
+/// appends one message, so removal keeps up easily.
+const DEDUPE_CLEANUP_ROWS_MAX: usize = 16;
 
-/// Delay before the next sweep after it reaches an unexpired row, in ms. Rows are removed in
-/// batches, not at their exact expiry.
-const SWEEP_PAUSE_MS: u64 = 1000;
+/// Delay in ms before the next cleanup of dedupe records, once the cleanup reaches an unexpired
+/// one. Records are removed in batches, not at their exact expiry.
+const DEDUPE_CLEANUP_PAUSE_MS: u64 = 1000;
 
-/// Maximum lag between a message's ULID time and its Append for the ULID-ordered sweep to wait for
-/// it, in ms. Older IDs (such as an upload that took hours) go through `forgets`, so that they
-/// cannot block the sweep.
-const SWEEP_WAIT_MS: u64 = 2 * 60 * 1000;
+/// Maximum lag in ms between a message's ULID timestamp and its Append for its dedupe record to be
+/// cleaned up in ULID order. Older IDs, such as that of an upload that took hours, use the
+/// `dedupe_expiries` expiry index so that they cannot block the cleanup.
+const DEDUPE_ULID_LAG_MAX_MS: u64 = 2 * 60 * 1000;
 
 /// Idle timeout of an upload, in ms of cluster time. An edge sends a chunk at least every two
 /// minutes.
@@ -53,7 +54,7 @@ pub const CHUNKS_MAX: usize = 256;
 /// message probably crashes the delivery node.
 pub const LOST_ATTEMPTS_MAX: u32 = 5;
 
-/// Rows per table range read.
+/// Number of rows read from a table at a time.
 const PAGE_ROWS: usize = 256;
 
 /// Fallback retry delay for a settle without a retry time, in ms. A leader always sets one.
@@ -67,8 +68,8 @@ pub const DSN_BATCH_DELAY_MS: u64 = 30_000;
 ///
 /// Total and deterministic. For any command, including unknown items, replays and other nodes'
 /// lease sessions, the rows stay consistent and the effects are the same on every replica.
-pub fn apply(rows: &mut impl Rows, index: u64, facts: &LogEntry) -> Vec<Effect> {
-    apply_entry(rows, index, facts, None)
+pub fn apply(rows: &mut impl Rows, index: u64, entry: &LogEntry) -> Vec<Effect> {
+    apply_entry(rows, index, entry, None)
 }
 
 /// Like [`apply`], and appends the entry's events, which are also the same on every replica.
@@ -76,10 +77,10 @@ pub fn apply_with_events(
     rows: &mut impl Rows,
     shard: u32,
     index: u64,
-    facts: &LogEntry,
+    entry: &LogEntry,
     events: &mut Vec<Event>,
 ) -> Vec<Effect> {
-    apply_entry(rows, index, facts, Some(Recorder::new(shard, events)))
+    apply_entry(rows, index, entry, Some(EventRecorder::new(shard, events)))
 }
 
 /// The shard's state while one entry is applied. The transitions are its methods, with one `impl`
@@ -93,8 +94,8 @@ pub(crate) struct Shard<'a> {
     /// Working copy of the shard's state row, written back after the entry.
     pub(crate) state: ShardState,
     effects: Vec<Effect>,
-    /// `None` if no events are wanted.
-    recorder: Option<Recorder<'a>>,
+    /// Collects the entry's events for the message history. `None` if no events are wanted.
+    recorder: Option<EventRecorder<'a>>,
 }
 
 impl Shard<'_> {
@@ -104,12 +105,12 @@ impl Shard<'_> {
             Command::BodyChunk { message, seq, size } => self.body_chunk(*message, *seq, *size),
             Command::ExpireUpload { messages } => self.expire_uploads(messages),
             Command::OpenSession(open) => self.open_session(open),
-            Command::LeaseBatch(window) => self.window(window),
+            Command::LeaseBatch(window) => self.apply_lease_batch(window),
             Command::ExpireSession { session, retry } => self.expire_session(*session, *retry),
             Command::Settle(items) => self.apply_settles(items),
             Command::ItemTimer(timer) => self.item_timer(timer),
-            Command::Report(report) => self.report(report),
-            Command::Admin(admin) => self.administer(admin),
+            Command::Report(report) => self.apply_dsn(report),
+            Command::Admin(admin) => self.apply_admin(admin),
             Command::Records(batch) => self.write_records(batch),
             // A note is only recorded in the log and changes no rows.
             Command::Note { .. } => {}
@@ -182,20 +183,20 @@ impl Shard<'_> {
                 }
             },
         };
-        self.create(NewMessage {
+        self.create_message(NewMessage {
             facts,
             body,
             expires: append.expires,
-            notice: append.notice,
+            notice: append.delay_notice_at,
             is_report: false,
-            grant_to: &append.grant_to,
+            grant_to: &append.express_grants,
         });
     }
 
     /// Queues each DSN in `reports` as its own message. `about` is the original message.
-    fn append_reports(&mut self, reports: &[Report], about: &Message) {
+    fn queue_dsns(&mut self, reports: &[QueuedDsn], about: &Message) {
         // RFC 5321 6.1: never send a DSN about a DSN, or to the null path.
-        if about.is_report || about.return_path.is_empty() {
+        if about.is_dsn || about.return_path.is_empty() {
             return;
         }
         for report in reports {
@@ -207,7 +208,7 @@ impl Shard<'_> {
                 offset: report.offset,
                 length: report.facts.size,
             });
-            self.create(NewMessage {
+            self.create_message(NewMessage {
                 facts: &report.facts,
                 body,
                 expires: report.expires,
@@ -238,7 +239,7 @@ impl Shard<'_> {
         vec![extent]
     }
 
-    fn create(&mut self, new: NewMessage<'_>) {
+    fn create_message(&mut self, new: NewMessage<'_>) {
         let facts = new.facts;
         let id = facts.message;
         let message = Message {
@@ -253,7 +254,7 @@ impl Shard<'_> {
             arrived: facts.arrived,
             appended: self.now,
             expires: new.expires,
-            notice: new.notice,
+            delay_notice_at: new.notice,
             size: facts.size,
             digest: facts.digest,
             head: facts.head,
@@ -266,8 +267,8 @@ impl Shard<'_> {
                 .iter()
                 .filter(|item| !item.recipients.is_empty())
                 .count() as u32,
-            is_report: new.is_report,
-            ending: MessageOutcome::Delivered,
+            is_dsn: new.is_report,
+            outcome: MessageOutcome::Delivered,
             origin: facts.origin.clone(),
             trace_context: facts.trace_context.clone(),
             dsn: facts.dsn.clone().or_else(|| {
@@ -294,7 +295,7 @@ impl Shard<'_> {
             }
         }
         match message.items_left {
-            0 => self.finish(id, &message, MessageOutcome::Delivered),
+            0 => self.finish_message(id, &message, MessageOutcome::Delivered),
             _ => self.rows.messages().put(id, message),
         }
     }
@@ -302,7 +303,7 @@ impl Shard<'_> {
     fn create_item(
         &mut self,
         id: ItemId,
-        facts: &ItemFacts,
+        facts: &ItemEnvelope,
         message: &Message,
         grant_to: &[ExpressGrant],
     ) {
@@ -345,14 +346,14 @@ impl Shard<'_> {
             destination: facts.destination.clone(),
             state,
             attempts: 0,
-            unreached: 0,
+            unreached_attempts: 0,
             lost_attempts: 0,
             pending_action: None,
             recipients,
             recipients_left: recipients,
             notice_sent: false,
             timer: message
-                .notice
+                .delay_notice_at
                 .map_or(message.expires, |notice| notice.min(message.expires)),
             reason: "".into(),
             owner: facts.owner.clone(),
@@ -373,8 +374,8 @@ impl Shard<'_> {
     }
 
     /// Retains a finished message's ID for deduplication, unless its dedupe window has passed.
-    fn retain_for_dedupe(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
-        let kept_ms = match planted(Mutation::ForgetEarly) {
+    fn retain_for_dedupe(&mut self, id: Ulid, message: &Message, outcome: MessageOutcome) {
+        let kept_ms = match planted(Mutation::DedupeExpiresEarly) {
             true => 2000,
             false => DEDUPE_MS,
         };
@@ -382,9 +383,9 @@ impl Shard<'_> {
         if forget <= self.now {
             return;
         }
-        if id < self.state.sweep_from || out_of_order(id, forget) {
-            self.rows.forgets().put(
-                ForgetKey {
+        if id < self.state.dedupe_cleanup_from || needs_expiry_index(id, forget) {
+            self.rows.dedupe_expiries().put(
+                DedupeExpiryKey {
                     at: forget,
                     message: id,
                 },
@@ -393,61 +394,68 @@ impl Shard<'_> {
         }
         self.rows.finished().put(
             id,
-            Finished {
+            DedupeRecord {
                 digest: message.digest,
                 expires_at: forget,
-                ending,
+                outcome,
             },
         );
     }
 
-    /// Removes a bounded number of expired `finished` rows. Both cursors only move forward, so
-    /// deleted rows are never rescanned. Most rows are found in ULID order, the rest through
-    /// `forgets`.
-    pub(crate) fn sweep(&mut self) {
-        if self.now < self.state.sweep_at {
+    /// Removes a bounded number of expired dedupe records (`finished` rows). Both cursors only move
+    /// forward, so deleted rows are never rescanned. Most rows are found in ULID order, the rest
+    /// through the `dedupe_expiries` expiry index.
+    pub(crate) fn expire_dedupe_records(&mut self) {
+        if self.now < self.state.dedupe_cleanup_at {
             return;
         }
-        let more = [self.sweep_finished(), self.sweep_forgets()].contains(&true);
-        self.state.sweep_at = if more {
+        let more = [
+            self.expire_dedupe_in_ulid_order(),
+            self.expire_dedupe_from_index(),
+        ]
+        .contains(&true);
+        self.state.dedupe_cleanup_at = if more {
             self.now
         } else {
-            self.now.plus(SWEEP_PAUSE_MS)
+            self.now.plus(DEDUPE_CLEANUP_PAUSE_MS)
         };
     }
 
-    fn sweep_finished(&mut self) -> bool {
-        let rows = self
-            .rows
-            .finished()
-            .range(Some(&self.state.sweep_from), SWEEP_ROWS_MAX);
-        let full = rows.len() == SWEEP_ROWS_MAX;
+    fn expire_dedupe_in_ulid_order(&mut self) -> bool {
+        let rows = self.rows.finished().range(
+            Some(&self.state.dedupe_cleanup_from),
+            DEDUPE_CLEANUP_ROWS_MAX,
+        );
+        let full = rows.len() == DEDUPE_CLEANUP_ROWS_MAX;
         for (id, row) in rows {
-            if !out_of_order(id, row.expires_at) {
+            if !needs_expiry_index(id, row.expires_at) {
                 if row.expires_at > self.now {
                     return false;
                 }
                 self.rows.finished().delete(&id);
             }
-            self.state.sweep_from = next_ulid(id);
+            self.state.dedupe_cleanup_from = next_ulid(id);
         }
         full
     }
 
-    fn sweep_forgets(&mut self) -> bool {
-        let from = ForgetKey {
-            at: self.state.forget_from,
+    fn expire_dedupe_from_index(&mut self) -> bool {
+        let from = DedupeExpiryKey {
+            at: self.state.dedupe_expiry_from,
             message: Ulid::nil(),
         };
-        let rows = self.rows.forgets().range(Some(&from), SWEEP_ROWS_MAX);
-        let full = rows.len() == SWEEP_ROWS_MAX;
+        let rows = self
+            .rows
+            .dedupe_expiries()
+            .range(Some(&from), DEDUPE_CLEANUP_ROWS_MAX);
+        let full = rows.len() == DEDUPE_CLEANUP_ROWS_MAX;
         for (key, _) in rows {
             if key.at > self.now {
                 return false;
             }
-            self.rows.forgets().delete(&key);
+            self.rows.dedupe_expiries().delete(&key);
             self.rows.finished().delete(&key.message);
-            self.state.forget_from = key.at;
+            self.state.dedupe_expiry_from = key.at;
         }
         full
     }
@@ -475,7 +483,7 @@ impl Shard<'_> {
             None => Upload {
                 chunks: Vec::new(),
                 bytes: 0,
-                last: self.now,
+                last_chunk_at: self.now,
             },
         };
         let extent = Extent {
@@ -485,7 +493,7 @@ impl Shard<'_> {
         };
         row.chunks.push(extent);
         row.bytes = row.bytes.saturating_add(extent.length);
-        row.last = self.now;
+        row.last_chunk_at = self.now;
         self.rows.uploads().put(message, row);
         self.state.upload_bytes = self.state.upload_bytes.saturating_add(extent.length);
         self.emit(Effect::BodyKept(extent));
@@ -497,8 +505,11 @@ impl Shard<'_> {
             let Some(row) = self.rows.uploads().get(message) else {
                 continue;
             };
-            // A chunk may have come in since the leader decided.
-            if row.last.plus(UPLOAD_IDLE_MS) <= self.now && !planted(Mutation::UploadsStay) {
+            // Check the idle time again, because a chunk may have arrived since the leader proposed
+            // the expiry.
+            if row.last_chunk_at.plus(UPLOAD_IDLE_MS) <= self.now
+                && !planted(Mutation::UploadsNeverExpire)
+            {
                 self.drop_upload(*message);
             }
         }
@@ -562,9 +573,9 @@ impl Shard<'_> {
             })
         );
         if let Some(item) = before {
-            self.leave(id, item, message, to_lease);
+            self.leave_state(id, item, message, to_lease);
         }
-        self.count(before, after.as_ref());
+        self.update_counts(before, after.as_ref());
         let Some(item) = after else {
             self.rows.items().delete(&id);
             return;
@@ -611,7 +622,7 @@ impl Shard<'_> {
         });
     }
 
-    fn leave(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
+    fn leave_state(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
         match &item.state {
             ItemState::Waiting { due } => {
                 self.rows.due().delete(&due_key(id, item, message, *due));
@@ -638,7 +649,7 @@ impl Shard<'_> {
         }
     }
 
-    fn count(&mut self, before: Option<&Item>, after: Option<&Item>) {
+    fn update_counts(&mut self, before: Option<&Item>, after: Option<&Item>) {
         let kind = |item: &Item| std::mem::discriminant(&item.state);
         let Some(item) = after.or(before) else { return };
         if before.map(kind) == after.map(kind) {
@@ -678,7 +689,7 @@ impl Shard<'_> {
     }
 
     /// Removes an item, and finishes its message if it was the last one.
-    fn end_item(&mut self, id: ItemId, item: &Item, message: &Message, ending: MessageOutcome) {
+    fn end_item(&mut self, id: ItemId, item: &Item, message: &Message, outcome: MessageOutcome) {
         self.transition(id, Some(item), None, message);
         for number in 0..item.recipients {
             self.rows
@@ -689,17 +700,17 @@ impl Shard<'_> {
         let Some(row) = self.rows.messages().get(&id.message) else {
             return;
         };
-        let ending = row.ending.max(ending);
+        let outcome = row.outcome.max(outcome);
         if row.items_left <= 1 {
-            return self.finish(id.message, &row, ending);
+            return self.finish_message(id.message, &row, outcome);
         }
         let mut row = (*row).clone();
-        (row.items_left, row.ending) = (row.items_left - 1, ending);
-        if let Some(untold) = row.pending_dsn {
+        (row.items_left, row.outcome) = (row.items_left - 1, outcome);
+        if let Some(pending_dsn) = row.pending_dsn {
             let left = PendingDsn {
-                recipients: untold.recipients.saturating_sub(item.unreported),
-                items: untold.items - u32::from(item.state == ItemState::Settled),
-                due: untold.due,
+                recipients: pending_dsn.recipients.saturating_sub(item.unreported),
+                items: pending_dsn.items - u32::from(item.state == ItemState::Settled),
+                due: pending_dsn.due,
             };
             self.set_pending_dsn(id.message, &mut row, left);
         }
@@ -707,23 +718,25 @@ impl Shard<'_> {
     }
 
     /// Removes a message whose last item has ended.
-    pub(crate) fn finish(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
+    pub(crate) fn finish_message(&mut self, id: Ulid, message: &Message, outcome: MessageOutcome) {
         self.rows.messages().delete(&id);
         self.state.messages = self.state.messages.saturating_sub(1);
         self.state.bytes = self.state.bytes.saturating_sub(message.size);
-        if let Some(untold) = message.pending_dsn {
-            self.rows.timers().delete(&report_key(id, untold.due));
+        if let Some(pending_dsn) = message.pending_dsn {
+            self.rows
+                .timers()
+                .delete(&dsn_timer_key(id, pending_dsn.due));
         }
         for extent in &message.body {
             self.emit(Effect::BodyDropped(*extent));
         }
-        self.retain_for_dedupe(id, message, ending);
+        self.retain_for_dedupe(id, message, outcome);
         self.emit(Effect::Finished { message: id });
     }
 
     /// Handles an unfinished item after its lease or hold ends. Applies a pending hold or drop, or
     /// else requeues the item for `due`.
-    fn requeue_or_apply_mark(
+    fn requeue_or_apply_pending_action(
         &mut self,
         id: ItemId,
         before: &Item,
@@ -767,7 +780,7 @@ impl Shard<'_> {
 
     /// Handles a lease that ended without a result. The node may or may not have delivered the
     /// item.
-    fn lose_attempt(
+    fn handle_lost_attempt(
         &mut self,
         id: ItemId,
         before: &Item,
@@ -777,7 +790,7 @@ impl Shard<'_> {
     ) {
         self.emit(Effect::PossibleDuplicate {
             item: id,
-            why: "lost attempt",
+            cause: "lost attempt",
         });
         self.record_lost_attempt((id, &item, message));
         item.lost_attempts = item.lost_attempts.saturating_add(1);
@@ -789,15 +802,15 @@ impl Shard<'_> {
         } else {
             retry
         };
-        self.requeue_or_apply_mark(id, before, item, message, due);
+        self.requeue_or_apply_pending_action(id, before, item, message, due);
     }
 }
 
-/// Lease: sessions of delivery nodes, grants and deadlines.
+/// Applies lease commands: delivery nodes' sessions, lease grants and deadline extensions.
 impl Shard<'_> {
     fn open_session(&mut self, open: &OpenSession) {
         let session = LeaseSessionId(self.index);
-        let ordered = self.supports_version(crate::version::OPENS_IN_ORDER);
+        let ordered = self.supports_version(crate::version::ORDERED_SESSION_OPENS);
         let superseded = self.superseded_by(open, session);
         // A delayed request must not end the session of a later request or process. That node would
         // not notice, and would send final dots for items leased elsewhere.
@@ -865,12 +878,12 @@ impl Shard<'_> {
         older: LeaseSessionId,
         session: LeaseSessionId,
         open: &OpenSession,
-        kept: &mut Vec<KeptItem>,
+        kept: &mut Vec<CarriedOverLease>,
     ) {
-        let past_dot: BTreeSet<ItemId> = open.past_dot.iter().copied().collect();
+        let past_dot: BTreeSet<ItemId> = open.final_dot_sent.iter().copied().collect();
         let handed_back: BTreeSet<ItemId> = open.handed_back.iter().copied().collect();
         let token = LeaseToken(self.index);
-        for id in self.in_flight(older) {
+        for id in self.leased_items(older) {
             let Some((before, message)) = self.item_with_message(id) else {
                 continue;
             };
@@ -886,16 +899,16 @@ impl Shard<'_> {
                 };
                 let lane = item.lane(&message);
                 self.transition(id, Some(&before), Some(item), &message);
-                kept.push(KeptItem {
+                kept.push(CarriedOverLease {
                     item: id,
                     token,
                     deadline,
                     lane,
                 });
             } else if handed_back.contains(&id) {
-                self.requeue_or_apply_mark(id, &before, item, &message, self.now);
+                self.requeue_or_apply_pending_action(id, &before, item, &message, self.now);
             } else {
-                self.lose_attempt(id, &before, item, &message, open.retry);
+                self.handle_lost_attempt(id, &before, item, &message, open.retry_at);
             }
         }
         self.rows.sessions().delete(&older);
@@ -909,14 +922,14 @@ impl Shard<'_> {
         if !self.session_exists(session) {
             return;
         }
-        for id in self.in_flight(session) {
+        for id in self.leased_items(session) {
             let Some((before, message)) = self.item_with_message(id) else {
                 continue;
             };
             if planted(Mutation::SessionsLeaveItems) {
                 continue;
             }
-            self.lose_attempt(id, &before, (*before).clone(), &message, retry);
+            self.handle_lost_attempt(id, &before, (*before).clone(), &message, retry);
         }
         self.rows.sessions().delete(&session);
         self.emit(Effect::SessionEnded {
@@ -926,7 +939,7 @@ impl Shard<'_> {
     }
 
     /// Returns a snapshot of the items that a lease session holds.
-    fn in_flight(&mut self, session: LeaseSessionId) -> Vec<ItemId> {
+    fn leased_items(&mut self, session: LeaseSessionId) -> Vec<ItemId> {
         let first = ItemId {
             message: Ulid::nil(),
             number: 0,
@@ -950,24 +963,30 @@ impl Shard<'_> {
         }
     }
 
-    pub(crate) fn window(&mut self, window: &LeaseBatch) {
+    pub(crate) fn apply_lease_batch(&mut self, window: &LeaseBatch) {
         for session in &window.keepalives {
             if self.session_exists(*session) {
                 self.emit(Effect::KeptAlive { session: *session });
             }
         }
         for batch in &window.extends {
-            self.extend(batch);
+            self.extend_leases(batch);
         }
         for batch in &window.grants {
-            let lives = self.session_exists(batch.session);
+            let session_exists = self.session_exists(batch.session);
             for (id, deadline) in &batch.items {
-                self.grant(*id, batch.session, lives, *deadline);
+                self.grant(*id, batch.session, session_exists, *deadline);
             }
         }
     }
 
-    fn grant(&mut self, id: ItemId, session: LeaseSessionId, lives: bool, deadline: Timestamp) {
+    fn grant(
+        &mut self,
+        id: ItemId,
+        session: LeaseSessionId,
+        session_exists: bool,
+        deadline: Timestamp,
+    ) {
         let Some((before, message)) = self.item_with_message(id) else {
             return self.emit(Effect::GrantSkipped { item: id, session });
         };
@@ -977,7 +996,7 @@ impl Shard<'_> {
         };
         // The item may have been leased and deferred since the leader picked it. Never lease an
         // item before it is due.
-        if !lives || (due > self.now && !planted(Mutation::GrantEarly)) {
+        if !session_exists || (due > self.now && !planted(Mutation::GrantEarly)) {
             self.emit(Effect::GrantSkipped { item: id, session });
             return self.emit_waiting(id, &before, &message, due);
         }
@@ -1002,7 +1021,7 @@ impl Shard<'_> {
     }
 
     /// Extends the deadlines of the session's leases. Tokens do not change.
-    fn extend(&mut self, batch: &GrantBatch) {
+    fn extend_leases(&mut self, batch: &GrantBatch) {
         for (id, deadline) in &batch.items {
             let Some(before) = self.rows.items().get(id) else {
                 continue;
@@ -1050,7 +1069,7 @@ impl Shard<'_> {
         match before.state {
             ItemState::Leased { session, token, .. }
                 if (session == settle.session && token == settle.token)
-                    || planted(Mutation::StaleCounts) =>
+                    || planted(Mutation::StaleResultApplied) =>
             {
                 self.settle_current(settle, &before, &message);
                 SettleOutcome::Applied
@@ -1059,17 +1078,17 @@ impl Shard<'_> {
         }
     }
 
-    /// Applies all results of the current lease.
+    /// Applies all delivery results of a settle that carries the item's current lease token.
     fn settle_current(&mut self, settle: &SettleItem, before: &Item, message: &Message) {
         let id = settle.item;
         let mut item = before.clone();
         let dropped = item.pending_action == Some(PendingAction::Drop);
         let wants_dsn = self.batches_dsns(message) && !dropped;
-        let merged = self.merge(settle, &mut item, message, wants_dsn, |_| true);
+        let merged = self.merge_results(settle, &mut item, message, wants_dsn, |_| true);
         if settle.results.iter().any(|result| result.ambiguous) {
             self.emit(Effect::PossibleDuplicate {
                 item: id,
-                why: "ambiguous",
+                cause: "ambiguous",
             });
         }
         if let Some(reason) = &merged.reason {
@@ -1085,28 +1104,34 @@ impl Shard<'_> {
             self.record_expired((id, before, message), Some(settle));
         }
         if wants_dsn && gives_up && item.recipients_left > 0 {
-            self.fail_open_recipients(id, &mut item);
+            self.fail_unfinished_recipients(id, &mut item);
         }
         if item.recipients_left == 0 || gives_up {
-            let ending = if failed_now {
+            let outcome = if failed_now {
                 MessageOutcome::Failed
             } else {
                 MessageOutcome::Delivered
             };
-            self.end_or_settle(id, before, item, message, ending);
+            self.end_or_await_dsn(id, before, item, message, outcome);
         } else {
             if failed_now {
-                self.note_failure(id, message);
+                self.mark_message_failed(id, message);
             }
             let more = item.unreported - before.unreported;
             self.add_to_pending_dsn(id.message, more, 0, MessageOutcome::Delivered);
-            match (settle.release, settle.retry) {
-                (true, Some(retry)) => self.lose_attempt(id, before, item, message, retry),
-                (true, None) => self.requeue_or_apply_mark(id, before, item, message, self.now),
-                (false, Some(retry)) => {
-                    self.requeue_or_apply_mark(id, before, item, message, retry.plus(opinion()))
+            match (settle.release, settle.retry_at) {
+                (true, Some(retry)) => self.handle_lost_attempt(id, before, item, message, retry),
+                (true, None) => {
+                    self.requeue_or_apply_pending_action(id, before, item, message, self.now)
                 }
-                (false, None) => self.requeue_or_apply_mark(
+                (false, Some(retry)) => self.requeue_or_apply_pending_action(
+                    id,
+                    before,
+                    item,
+                    message,
+                    retry.plus(opinion()),
+                ),
+                (false, None) => self.requeue_or_apply_pending_action(
                     id,
                     before,
                     item,
@@ -1116,7 +1141,7 @@ impl Shard<'_> {
             }
         }
         if failed_now && !dropped && !wants_dsn {
-            self.append_reports(&settle.reports, message);
+            self.queue_dsns(&settle.reports, message);
         }
     }
 
@@ -1137,10 +1162,10 @@ impl Shard<'_> {
         if !success || planted(Mutation::LateSuccessRefused) {
             return SettleOutcome::Fenced;
         }
-        if !planted(Mutation::FailureStays) && self.undo_failures(settle) {
+        if !planted(Mutation::FailureNotUndone) && self.undo_failures(settle) {
             self.emit(Effect::PossibleDuplicate {
                 item: id,
-                why: "stale success",
+                cause: "stale success",
             });
             if let Some((before, message)) = self.item_with_message(id) {
                 self.settle_stale(settle, &before, &message);
@@ -1149,7 +1174,7 @@ impl Shard<'_> {
         }
         let mut item = before.clone();
         let wants_dsn = self.batches_dsns(message);
-        let merged = self.merge(settle, &mut item, message, wants_dsn, |verdict| {
+        let merged = self.merge_results(settle, &mut item, message, wants_dsn, |verdict| {
             verdict == Verdict::Delivered
         });
         if merged.delivered == 0 {
@@ -1157,13 +1182,13 @@ impl Shard<'_> {
         }
         self.emit(Effect::PossibleDuplicate {
             item: id,
-            why: "stale success",
+            cause: "stale success",
         });
         if let ItemState::Leased { session, .. } = before.state {
             self.emit(Effect::Revoke { item: id, session });
         }
         match item.recipients_left {
-            0 => self.end_or_settle(id, before, item, message, MessageOutcome::Delivered),
+            0 => self.end_or_await_dsn(id, before, item, message, MessageOutcome::Delivered),
             _ => {
                 self.add_to_pending_dsn(
                     id.message,
@@ -1179,7 +1204,7 @@ impl Shard<'_> {
 
     /// Writes results to the recipients that have no final outcome yet. `wants_dsn` is whether
     /// final outcomes are reported in a batched DSN.
-    fn merge(
+    fn merge_results(
         &mut self,
         settle: &SettleItem,
         item: &mut Item,
@@ -1240,7 +1265,7 @@ impl Shard<'_> {
             return false;
         }
         let row = Recipient {
-            result: Some(result.stored()),
+            result: Some(result.without_event_fields()),
             unreported_since: needs_report.then_some(self.now),
             ..(*row).clone()
         };
@@ -1250,15 +1275,15 @@ impl Shard<'_> {
 
     /// Marks the message as failed. One failed recipient is enough, even if the last one is
     /// delivered.
-    fn note_failure(&mut self, id: ItemId, message: &Message) {
-        if message.ending < MessageOutcome::Failed {
+    fn mark_message_failed(&mut self, id: ItemId, message: &Message) {
+        if message.outcome < MessageOutcome::Failed {
             let Some(row) = self.rows.messages().get(&id.message) else {
                 return;
             };
             self.rows.messages().put(
                 id.message,
                 Message {
-                    ending: MessageOutcome::Failed,
+                    outcome: MessageOutcome::Failed,
                     ..(*row).clone()
                 },
             );
@@ -1285,31 +1310,32 @@ impl Shard<'_> {
             self.record_expired((id, &*before, &*message), None);
             if self.batches_dsns(&message) {
                 let mut item = (*before).clone();
-                self.fail_open_recipients(id, &mut item);
-                return self.end_or_settle(id, &before, item, &message, MessageOutcome::Failed);
+                self.fail_unfinished_recipients(id, &mut item);
+                return self.end_or_await_dsn(id, &before, item, &message, MessageOutcome::Failed);
             }
             self.end_item(id, &before, &message, MessageOutcome::Failed);
-            return self.append_reports(&timer.reports, &message);
+            return self.queue_dsns(&timer.reports, &message);
         }
         if before.notice_sent || self.now < before.timer {
             return;
         }
-        self.note_delay(id);
-        self.append_reports(&timer.reports, &message);
+        self.mark_delay_notified(id);
+        self.queue_dsns(&timer.reports, &message);
     }
 }
 
 /// Batches DSNs, so that a message to thirty dead domains causes a single bounce.
 ///
-/// The entry that ends a recipient marks it as unreported. An item with no unfinished recipients
-/// but some unreported ones becomes [`ItemState::Settled`], and its message records when the DSN is
-/// due. [`Command::Report`](crate::Command::Report) queues the DSN and clears the marks in one
-/// entry. Each recipient is therefore reported once, even across a leader change.
+/// The entry that gives a recipient its final outcome flags it as unreported. An item with no
+/// unfinished recipients but some unreported ones becomes [`ItemState::Settled`], and its message
+/// records when the DSN is due. [`Command::Report`](crate::Command::Report) queues the DSN and
+/// clears the flags in one entry. Each recipient is therefore reported once, even across a leader
+/// change.
 impl Shard<'_> {
     /// Whether this message's recipients are reported in batched DSNs.
     fn batches_dsns(&self, message: &Message) -> bool {
-        self.supports_version(version::GATHERED_REPORTS)
-            && !message.is_report
+        self.supports_version(version::BATCHED_DSNS)
+            && !message.is_dsn
             && !message.return_path.is_empty()
     }
 
@@ -1329,13 +1355,13 @@ impl Shard<'_> {
             Verdict::Delivered => {
                 let wanted = notify.is_some_and(|notify| notify.success);
                 let passed = result.dsn_passed && !planted(Mutation::DsnPassedIgnored);
-                wanted && !passed && !planted(Mutation::SuccessUntold)
+                wanted && !passed && !planted(Mutation::SuccessNotReported)
             }
         }
     }
 
     /// Fails all unfinished recipients of an item.
-    fn fail_open_recipients(&mut self, id: ItemId, item: &mut Item) {
+    fn fail_unfinished_recipients(&mut self, id: ItemId, item: &mut Item) {
         item.recipients_left = 0;
         let first = RecipientId {
             item: id,
@@ -1361,16 +1387,16 @@ impl Shard<'_> {
 
     /// Handles an item whose recipients have all ended. Removes it, or keeps it until its DSN is
     /// queued.
-    fn end_or_settle(
+    fn end_or_await_dsn(
         &mut self,
         id: ItemId,
         before: &Item,
         item: Item,
         message: &Message,
-        ending: MessageOutcome,
+        outcome: MessageOutcome,
     ) {
         if item.unreported == 0 {
-            return self.end_item(id, before, message, ending);
+            return self.end_item(id, before, message, outcome);
         }
         let more = item.unreported - before.unreported;
         let item = Item {
@@ -1379,7 +1405,7 @@ impl Shard<'_> {
             ..item
         };
         self.transition(id, Some(before), Some(item), message);
-        self.add_to_pending_dsn(id.message, more, 1, ending);
+        self.add_to_pending_dsn(id.message, more, 1, outcome);
     }
 
     /// Adds recipients and settled items to the message's pending DSN.
@@ -1388,7 +1414,7 @@ impl Shard<'_> {
         id: Ulid,
         recipients: u32,
         items: u32,
-        ending: MessageOutcome,
+        outcome: MessageOutcome,
     ) {
         if recipients + items == 0 {
             return;
@@ -1397,7 +1423,7 @@ impl Shard<'_> {
             return;
         };
         let mut row = (*row).clone();
-        row.ending = row.ending.max(ending);
+        row.outcome = row.outcome.max(outcome);
         let mut pending = row.pending_dsn.unwrap_or(PendingDsn {
             recipients: 0,
             items: 0,
@@ -1425,15 +1451,15 @@ impl Shard<'_> {
             return;
         }
         if let Some(due) = due(before) {
-            self.rows.timers().delete(&report_key(id, due));
+            self.rows.timers().delete(&dsn_timer_key(id, due));
         }
         if let Some(due) = due(after).filter(|_| !planted(Mutation::ReportForgotten)) {
-            self.rows.timers().put(report_key(id, due), ());
+            self.rows.timers().put(dsn_timer_key(id, due), ());
             self.emit(Effect::ReportDue { message: id, due });
         }
     }
 
-    fn report(&mut self, report: &MessageReport) {
+    fn apply_dsn(&mut self, report: &MessageDsnCommand) {
         let Some(message) = self.rows.messages().get(&report.message) else {
             return;
         };
@@ -1441,7 +1467,7 @@ impl Shard<'_> {
             true => report
                 .items
                 .iter()
-                .all(|item| self.is_late(item, report.message)),
+                .all(|item| self.is_delay_notice_due(item, report.message)),
             false => report
                 .items
                 .iter()
@@ -1459,11 +1485,11 @@ impl Shard<'_> {
             };
             match report.delayed {
                 true if planted(Mutation::NoticeRepeated) => {}
-                true => self.note_delay(id),
+                true => self.mark_delay_notified(id),
                 false => self.mark_reported(id, &item.recipients),
             }
         }
-        self.append_reports(&report.reports, &message);
+        self.queue_dsns(&report.reports, &message);
     }
 
     fn is_unreported(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
@@ -1489,7 +1515,7 @@ impl Shard<'_> {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
-        if planted(Mutation::ToldAgain) {
+        if planted(Mutation::ReportedTwice) {
             return;
         }
         for number in recipients {
@@ -1551,7 +1577,7 @@ impl Shard<'_> {
             };
             if let Some(row) = row.filter(|row| failed(row)) {
                 let row = Recipient {
-                    result: Some(result.stored()),
+                    result: Some(result.without_event_fields()),
                     unreported_since: None,
                     ..(*row).clone()
                 };
@@ -1566,7 +1592,7 @@ impl Shard<'_> {
         undone > 0
     }
 
-    fn is_late(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+    fn is_delay_notice_due(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
         let item = self.rows.items().get(&ItemId {
             message,
             number: reported.number,
@@ -1578,7 +1604,7 @@ impl Shard<'_> {
     }
 
     /// Records that this entry sends the item's delay notification.
-    fn note_delay(&mut self, id: ItemId) {
+    fn mark_delay_notified(&mut self, id: ItemId) {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
@@ -1596,22 +1622,25 @@ impl Shard<'_> {
 
 /// Admin actions on queue items: hold, release, retry and drop.
 impl Shard<'_> {
-    fn administer(&mut self, admin: &Admin) {
+    fn apply_admin(&mut self, admin: &AdminItemsCommand) {
         for id in &admin.items {
             let done = match self.item_with_message(*id) {
-                Some((item, message)) => self.administer_item(*id, &item, &message, admin),
+                Some((item, message)) => self.apply_admin_to_item(*id, &item, &message, admin),
                 None => AdminOutcome::Missing,
             };
-            self.emit(Effect::Administered { item: *id, done });
+            self.emit(Effect::Administered {
+                item: *id,
+                outcome: done,
+            });
         }
     }
 
-    fn administer_item(
+    fn apply_admin_to_item(
         &mut self,
         id: ItemId,
         before: &Item,
         message: &Message,
-        admin: &Admin,
+        admin: &AdminItemsCommand,
     ) -> AdminOutcome {
         let item = before.clone();
         let subject = (id, before, message);
@@ -1622,7 +1651,7 @@ impl Shard<'_> {
             (AdminAction::Hold, ItemState::Leased { .. })
                 if before.pending_action != Some(PendingAction::Drop) =>
             {
-                return self.mark(
+                return self.set_pending_action(
                     id,
                     item,
                     Some(PendingAction::Hold {
@@ -1632,7 +1661,7 @@ impl Shard<'_> {
             }
             (AdminAction::Release, ItemState::Held { .. }) => {
                 self.record_action(subject, Kind::Released, &admin.actor, &admin.reason);
-                self.requeue_or_apply_mark(
+                self.requeue_or_apply_pending_action(
                     id,
                     before,
                     Item {
@@ -1646,10 +1675,10 @@ impl Shard<'_> {
             (AdminAction::Release, ItemState::Leased { .. })
                 if matches!(before.pending_action, Some(PendingAction::Hold { .. })) =>
             {
-                self.mark(id, item, None);
+                self.set_pending_action(id, item, None);
             }
             (AdminAction::Retry, ItemState::Waiting { due }) if *due > self.now => {
-                self.requeue_or_apply_mark(id, before, item, message, self.now);
+                self.requeue_or_apply_pending_action(id, before, item, message, self.now);
             }
             // An item that is already due needs no change.
             (AdminAction::Retry, ItemState::Waiting { .. }) => {}
@@ -1662,14 +1691,19 @@ impl Shard<'_> {
                 self.end_item(id, before, message, MessageOutcome::Dropped);
             }
             (AdminAction::Drop, ItemState::Leased { .. }) => {
-                return self.mark(id, item, Some(PendingAction::Drop));
+                return self.set_pending_action(id, item, Some(PendingAction::Drop));
             }
             _ => return AdminOutcome::Missing,
         }
         AdminOutcome::Done
     }
 
-    fn mark(&mut self, id: ItemId, item: Item, mark: Option<PendingAction>) -> AdminOutcome {
+    fn set_pending_action(
+        &mut self,
+        id: ItemId,
+        item: Item,
+        mark: Option<PendingAction>,
+    ) -> AdminOutcome {
         self.rows.items().put(
             id,
             Item {
@@ -1736,7 +1770,8 @@ impl Shard<'_> {
         RecordsOutcome::Applied(self.index)
     }
 
-    /// Changes a record's row together with its row in the expiry index.
+    /// Replaces or deletes a key-value record, and updates the expiry index and the tenant's usage
+    /// counter.
     fn replace_record(&mut self, key: &Bytes, old: Option<&Record>, new: Option<Record>) {
         self.count_usage(key, old, new.as_ref().map(|new| &new.value));
         if let Some(expiry) = old.and_then(Record::expiry)
@@ -1787,7 +1822,7 @@ impl Shard<'_> {
             return;
         };
         let used = usage(self.rows.records().get(&counter).as_deref());
-        let used = used.saturating_add_signed(growth(key, old, new));
+        let used = used.saturating_add_signed(size_delta(key, old, new));
         if used == 0 {
             return self.rows.records().delete(&counter);
         }
@@ -1801,7 +1836,7 @@ impl Shard<'_> {
 }
 
 impl Shard<'_> {
-    /// Gives the event its id and time, and records it.
+    /// Assigns the event its ID and time, and records it.
     fn push_event(&mut self, mut event: Event) {
         let Some(recorder) = &mut self.recorder else {
             return;
@@ -1816,9 +1851,9 @@ impl Shard<'_> {
         recorder.events.push(event);
     }
 
-    fn record_accepted(&mut self, subject: Subject<'_>, recipients: &[Arc<str>]) {
+    fn record_accepted(&mut self, subject: EventSubject<'_>, recipients: &[Arc<str>]) {
         let (_, item, message) = subject;
-        if self.recorder.is_none() || (message.is_report && planted(Mutation::ReportWithoutEvent)) {
+        if self.recorder.is_none() || (message.is_dsn && planted(Mutation::ReportWithoutEvent)) {
             return;
         }
         let origin = &message.origin;
@@ -1828,25 +1863,25 @@ impl Shard<'_> {
             principal: item.principal(message).into(),
             listener: origin.listener.as_str().into(),
             tls: origin.tls_version.as_str().into(),
-            is_report: message.is_report,
+            is_dsn: message.is_dsn,
         });
         let shared = std::iter::repeat_n(
             (Arc::<str>::from(origin.edge.as_str()), detail),
             recipients.len(),
         );
         for (address, (node, detail)) in recipients.iter().zip(shared) {
-            self.record(subject, Kind::Accepted, address, node, detail);
+            self.record_event(subject, Kind::Accepted, address, node, detail);
         }
         if let ItemState::Held { reason } = &item.state {
             self.record_action(subject, Kind::Held, "", reason);
         }
     }
 
-    /// Records the event for an accepted result. The item's attempt count does not include this
-    /// attempt yet.
+    /// Records the history event for a delivery result that was applied. The item's attempt count
+    /// does not include this attempt yet.
     fn record_result(
         &mut self,
-        subject: Subject<'_>,
+        subject: EventSubject<'_>,
         session: LeaseSessionId,
         result: &RecipientResult,
         corrects: bool,
@@ -1871,26 +1906,26 @@ impl Shard<'_> {
             Verdict::Failed => Kind::Bounced,
         };
         let mut attempt = attempt(result, attempt_count(item).saturating_add(1));
-        attempt.corrects = corrects;
-        let node = self.node_of(session);
-        self.record(subject, kind, &row.address, node, Detail::Attempt(attempt));
+        attempt.supersedes_failure = corrects;
+        let node = self.session_node_name(session);
+        self.record_event(subject, kind, &row.address, node, Detail::Attempt(attempt));
     }
 
     /// Records that a lease ended without a result.
-    fn record_lost_attempt(&mut self, subject: Subject<'_>) {
+    fn record_lost_attempt(&mut self, subject: EventSubject<'_>) {
         let (_, item, _) = subject;
         let ItemState::Leased { session, .. } = item.state else {
             return;
         };
-        for (_, row) in self.open_recipients(subject) {
+        for (_, row) in self.unfinished_recipients(subject) {
             let detail = Detail::Attempt(Attempt {
                 number: attempt_count(item).saturating_add(1),
                 text: "the delivery node reported no result; the message may have been sent".into(),
                 ambiguous: true,
                 ..Attempt::default()
             });
-            let node = self.node_of(session);
-            self.record(subject, Kind::Deferred, &row.address, node, detail);
+            let node = self.session_node_name(session);
+            self.record_event(subject, Kind::Deferred, &row.address, node, detail);
         }
     }
 
@@ -1904,47 +1939,47 @@ impl Shard<'_> {
             latest.take_while(|event| (event.message, event.item) == (id.message, id.number))
         {
             if let (Kind::Deferred, Detail::Attempt(attempt)) = (event.kind, &mut event.detail) {
-                attempt.retry_ms = due.0;
+                attempt.retry_at_ms = due.0;
             }
         }
     }
 
     /// Records the expiry of the unfinished recipients, by a timer or after the attempt in
     /// `settle`.
-    fn record_expired(&mut self, subject: Subject<'_>, settle: Option<&SettleItem>) {
+    fn record_expired(&mut self, subject: EventSubject<'_>, settle: Option<&SettleItem>) {
         let (_, item, _) = subject;
         let results = settle.map_or(&[][..], |settle| &settle.results[..]);
         let number = attempt_count(item).saturating_add(u32::from(!results.is_empty()));
-        for (position, row) in self.open_recipients(subject) {
+        for (position, row) in self.unfinished_recipients(subject) {
             let last = results
                 .iter()
                 .rfind(|result| result.recipient == position)
                 .or(row.result.as_ref());
             let detail = last.map_or(Detail::None, |last| Detail::Attempt(attempt(last, number)));
             let node = settle
-                .map(|settle| self.node_of(settle.session))
+                .map(|settle| self.session_node_name(settle.session))
                 .unwrap_or_default();
-            self.record(subject, Kind::Expired, &row.address, node, detail);
+            self.record_event(subject, Kind::Expired, &row.address, node, detail);
         }
     }
 
-    /// Records that the open recipients are held, released or dropped.
-    fn record_action(&mut self, subject: Subject<'_>, kind: Kind, actor: &str, reason: &str) {
+    /// Records a held, released or dropped event for each of the item's unfinished recipients.
+    fn record_action(&mut self, subject: EventSubject<'_>, kind: Kind, actor: &str, reason: &str) {
         if kind == Kind::Held && planted(Mutation::HoldWithoutEvent) {
             return;
         }
-        for (_, row) in self.open_recipients(subject) {
+        for (_, row) in self.unfinished_recipients(subject) {
             let detail = Detail::Action {
                 actor: actor.into(),
                 reason: reason.into(),
             };
-            self.record(subject, kind, &row.address, Arc::default(), detail);
+            self.record_event(subject, kind, &row.address, Arc::default(), detail);
         }
     }
 
-    fn record(
+    fn record_event(
         &mut self,
-        subject: Subject<'_>,
+        subject: EventSubject<'_>,
         kind: Kind,
         recipient: &Arc<str>,
         node: Arc<str>,
@@ -1968,9 +2003,12 @@ impl Shard<'_> {
         });
     }
 
-    /// The recipients without a final event, with their positions. It reads nothing if no events
-    /// are wanted.
-    fn open_recipients(&mut self, (id, item, _): Subject<'_>) -> Vec<(u32, Arc<Recipient>)> {
+    /// Returns the item's recipients that have no final event, with their indexes. Returns nothing
+    /// if no events are wanted.
+    fn unfinished_recipients(
+        &mut self,
+        (id, item, _): EventSubject<'_>,
+    ) -> Vec<(u32, Arc<Recipient>)> {
         // The row of an expired recipient is not marked as ended if the sender requested no bounce.
         if self.recorder.is_none() || item.recipients_left == 0 {
             return Vec::new();
@@ -1982,8 +2020,9 @@ impl Shard<'_> {
             .collect()
     }
 
-    /// The name of a session's node; empty if the session has ended.
-    fn node_of(&mut self, session: LeaseSessionId) -> Arc<str> {
+    /// Returns the name of a lease session's delivery node, or an empty string if the session has
+    /// ended.
+    fn session_node_name(&mut self, session: LeaseSessionId) -> Arc<str> {
         let Some(recorder) = &mut self.recorder else {
             return Arc::default();
         };
@@ -2003,21 +2042,22 @@ impl Shard<'_> {
 
 impl Shard<'_> {
     fn set_version(&mut self, version: u32) {
-        // A leader that was unaware of a later version may still have proposed this one.
-        if version > self.state.version_in_force() {
+        // Never lower the version. A leader that was unaware of a later version may have proposed
+        // an older one.
+        if version > self.state.active_version() {
             self.state.version = version;
             self.emit(Effect::VersionSet { version });
         }
     }
 
     fn supports_version(&self, version: u32) -> bool {
-        self.state.version_in_force() >= version
+        self.state.active_version() >= version
     }
 }
 
 /// The inputs for creating a message, from a client or as a DSN.
 struct NewMessage<'a> {
-    pub(crate) facts: &'a MessageFacts,
+    pub(crate) facts: &'a MessageEnvelope,
     pub(crate) body: Vec<Extent>,
     pub(crate) expires: Timestamp,
     notice: Option<Timestamp>,
@@ -2037,13 +2077,13 @@ struct MergeSummary {
 fn apply_entry(
     rows: &mut impl Rows,
     index: u64,
-    facts: &LogEntry,
-    recorder: Option<Recorder<'_>>,
+    entry: &LogEntry,
+    recorder: Option<EventRecorder<'_>>,
 ) -> Vec<Effect> {
     let mut state = rows.shard();
     // Cluster time is monotonic, regardless of what a leader wrote.
-    state.time = state.time.max(facts.time);
-    let version = state.version_in_force();
+    state.time = state.time.max(entry.time);
+    let version = state.active_version();
     let mut shard = Shard {
         rows,
         index,
@@ -2052,14 +2092,14 @@ fn apply_entry(
         effects: Vec::with_capacity(4),
         recorder,
     };
-    shard.run(&facts.command);
-    shard.sweep();
+    shard.run(&entry.command);
+    shard.expire_dedupe_records();
     debug_assert_eq!(
         shard.state.time, shard.now,
         "a transition changed cluster time"
     );
     debug_assert!(
-        shard.state.version_in_force() >= version,
+        shard.state.active_version() >= version,
         "the state machine version went back"
     );
     let (state, effects) = (shard.state, shard.effects);
@@ -2076,18 +2116,20 @@ pub(crate) fn next_ulid(id: Ulid) -> Ulid {
     )
 }
 
-/// Returns the size in bytes of the content sent by the client, without the relay's head.
-fn content_size(facts: &MessageFacts) -> u64 {
+/// Returns the size in bytes of the content sent by the client, without the header fields that the
+/// relay prepended.
+fn content_size(facts: &MessageEnvelope) -> u64 {
     let head = facts.head.map_or(0, |head| head.size);
     facts.size.saturating_sub(u64::from(head))
 }
 
-/// Whether the ULID-ordered sweep skips this row.
-fn out_of_order(id: Ulid, forget: Timestamp) -> bool {
-    forget > Timestamp(id.timestamp_ms()).plus(DEDUPE_MS + SWEEP_WAIT_MS)
+/// Returns whether a dedupe record expires too long after its ULID timestamp to be cleaned up in
+/// ULID order.
+fn needs_expiry_index(id: Ulid, expires_at: Timestamp) -> bool {
+    expires_at > Timestamp(id.timestamp_ms()).plus(DEDUPE_MS + DEDUPE_ULID_LAG_MAX_MS)
 }
 
-/// The key of a Waiting item in `due`.
+/// Returns a waiting item's key in the `due` index.
 fn due_key(id: ItemId, item: &Item, message: &Message, due: Timestamp) -> DueKey {
     DueKey::new(
         id,
@@ -2103,23 +2145,23 @@ fn due_key(id: ItemId, item: &Item, message: &Message, due: Timestamp) -> DueKey
 fn count_attempt(item: &mut Item, results: &[RecipientResult]) {
     item.lost_attempts = 0;
     if results.iter().all(|result| result.never_reached) {
-        item.unreached = item.unreached.saturating_add(1);
+        item.unreached_attempts = item.unreached_attempts.saturating_add(1);
     } else {
         item.attempts = item.attempts.saturating_add(1);
-        item.unreached = 0;
+        item.unreached_attempts = 0;
     }
 }
 
 /// Returns the `timers` key of a message's pending DSN.
-fn report_key(message: Ulid, due: Timestamp) -> TimerKey {
-    let number = ItemId::REPORT;
+fn dsn_timer_key(message: Ulid, due: Timestamp) -> TimerKey {
+    let number = ItemId::DSN_TIMER;
     TimerKey {
         at: due,
         item: ItemId { message, number },
     }
 }
 
-fn reason(admin: &Admin) -> Arc<str> {
+fn reason(admin: &AdminItemsCommand) -> Arc<str> {
     if admin.reason.is_empty() {
         format!("held by {}", admin.actor).into()
     } else {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use follow::{Change, Cursor};
+pub use follow::{ConfigChange, Cursor};
 pub use refusal::PutRefusal;
 
 /// Maximum number of documents: 10,000 domains with a few keys each, plus headroom. Together with
@@ -28,13 +28,13 @@ pub const TOTAL_BYTES_MAX: usize = 64 << 20;
 pub const KEY_BYTES_MAX: usize = 256;
 /// Maximum bytes in a body.
 pub const BODY_BYTES_MAX: usize = 32 << 10;
-/// Maximum upserts and deletes per Put. Applying it stalls the node's other groups for a
-/// millisecond or two.
+/// Maximum upserts and deletes per config write (Put). Applying it stalls the node's other groups
+/// for a millisecond or two.
 pub const PUT_DOCUMENTS_MAX: usize = 1_000;
-/// Maximum bytes of keys and bodies per Put, so that they fit in an entry's context (256 KiB) with
-/// framing.
+/// Maximum bytes of keys and bodies per config write (Put), so that they fit in a log entry's
+/// command (256 KiB) with framing.
 pub const PUT_OCTETS_MAX: usize = 192 << 10;
-/// Maximum number of writers: one per operator, plus a few people.
+/// Maximum number of config writers: one per operator, plus a few people.
 pub const WRITERS_MAX: usize = 64;
 /// Maximum bytes in a writer's name.
 pub const WRITER_BYTES_MAX: usize = 128;
@@ -45,7 +45,7 @@ pub const TOMBSTONES_MAX: usize = 10_000;
 /// Which nodes get a document.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Audience {
-    /// Every role.
+    /// Nodes of every role.
     All,
     /// Edge nodes.
     Edge,
@@ -78,11 +78,11 @@ impl Document {
 
 /// An atomic config change by one writer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Put {
+pub struct ConfigPut {
     /// The writer's name.
     pub writer: Arc<str>,
-    /// Revision of this writer's last accepted Put; 0: there was none.
-    pub expected: u64,
+    /// Revision of this writer's last accepted Put, or 0 if there was none.
+    pub expected_revision: u64,
     /// Documents to add or replace.
     pub upserts: Vec<Document>,
     /// Keys to delete.
@@ -108,13 +108,13 @@ pub struct StoredDocument {
     pub last_listed: u64,
 }
 
-/// A writer's last accepted Put.
+/// The last accepted config write (Put) of one writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Writer {
+pub struct ConfigWriterState {
     /// The revision that the Put created.
     pub revision: u64,
     /// The revision that the Put expected.
-    pub expected: u64,
+    pub expected_revision: u64,
     /// Digest of the Put's content.
     pub digest: [u8; 32],
 }
@@ -132,17 +132,17 @@ pub struct AcceptedPut {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
     documents: BTreeMap<Arc<str>, StoredDocument>,
-    writers: BTreeMap<Arc<str>, Writer>,
+    writers: BTreeMap<Arc<str>, ConfigWriterState>,
     size_bytes: usize,
     /// Revision of the last accepted Put.
     revision: u64,
-    changes: follow::Changes,
+    changes: follow::ChangeLog,
 }
 
 /// The result of validating an acceptable Put.
 enum PutCheck {
     /// The Put was already accepted, at this revision.
-    Again(u64),
+    Repeated(u64),
     /// The Put is new and removes these keys.
     New(BTreeSet<Arc<str>>),
 }
@@ -151,7 +151,7 @@ impl Configuration {
     /// Rebuilds the config from its recovered rows.
     pub fn recovered(
         documents: impl IntoIterator<Item = StoredDocument>,
-        writers: impl IntoIterator<Item = (Arc<str>, Writer)>,
+        writers: impl IntoIterator<Item = (Arc<str>, ConfigWriterState)>,
     ) -> Configuration {
         let mut all = Configuration {
             writers: writers.into_iter().collect(),
@@ -174,9 +174,9 @@ impl Configuration {
     ///
     /// # Errors
     /// Fails if the Put is rejected, in which case nothing changes.
-    pub fn apply(&mut self, index: u64, put: &Put) -> Result<AcceptedPut, PutRefusal> {
+    pub fn apply(&mut self, index: u64, put: &ConfigPut) -> Result<AcceptedPut, PutRefusal> {
         let removed = match self.check_put(put)? {
-            PutCheck::Again(revision) => {
+            PutCheck::Repeated(revision) => {
                 let keys = Vec::new();
                 return Ok(AcceptedPut { revision, keys });
             }
@@ -194,9 +194,9 @@ impl Configuration {
             self.upsert(document, &put.writer, index);
             keys.push(document.key.clone());
         }
-        let writer = Writer {
+        let writer = ConfigWriterState {
             revision: index,
-            expected: put.expected,
+            expected_revision: put.expected_revision,
             digest: put.digest,
         };
         self.writers.insert(put.writer.clone(), writer);
@@ -231,21 +231,23 @@ impl Configuration {
     ///
     /// # Errors
     /// Returns the reason for rejection.
-    pub fn validate_put(&self, put: &Put) -> Result<(), PutRefusal> {
+    pub fn validate_put(&self, put: &ConfigPut) -> Result<(), PutRefusal> {
         self.check_put(put).map(drop)
     }
 
-    fn check_put(&self, put: &Put) -> Result<PutCheck, PutRefusal> {
+    fn check_put(&self, put: &ConfigPut) -> Result<PutCheck, PutRefusal> {
         put.check()?;
         let last = self.writers.get(&put.writer);
-        if let Some(last) = last.filter(|w| w.digest == put.digest && w.expected == put.expected) {
-            return Ok(PutCheck::Again(last.revision));
+        if let Some(last) =
+            last.filter(|w| w.digest == put.digest && w.expected_revision == put.expected_revision)
+        {
+            return Ok(PutCheck::Repeated(last.revision));
         }
         let revision = last.map_or(0, |last| last.revision);
-        if put.expected != revision {
+        if put.expected_revision != revision {
             return Err(PutRefusal::Conflict {
                 writer: put.writer.clone(),
-                expected: put.expected,
+                expected: put.expected_revision,
                 revision,
             });
         }
@@ -284,7 +286,11 @@ impl Configuration {
     }
 
     /// Checks that the config stays within its size limits after the Put.
-    fn check_capacity(&self, put: &Put, removed: &BTreeSet<Arc<str>>) -> Result<(), PutRefusal> {
+    fn check_capacity(
+        &self,
+        put: &ConfigPut,
+        removed: &BTreeSet<Arc<str>>,
+    ) -> Result<(), PutRefusal> {
         let former = |key: &str| {
             self.documents
                 .get(key)
@@ -302,7 +308,7 @@ impl Configuration {
         match documents > DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
             true => Err(PutRefusal::Full {
                 documents,
-                octets: size_bytes,
+                bytes: size_bytes,
             }),
             false => Ok(()),
         }
@@ -319,7 +325,7 @@ impl Configuration {
     }
 
     /// Returns the writers by name.
-    pub fn writers(&self) -> &BTreeMap<Arc<str>, Writer> {
+    pub fn writers(&self) -> &BTreeMap<Arc<str>, ConfigWriterState> {
         &self.writers
     }
 

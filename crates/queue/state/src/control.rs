@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use command::ControlCommand;
-pub use outcome::{ControlEffect, GroupName, Refusal};
+pub use outcome::{ControlEffect, GroupName, MembershipError};
 
 /// Maximum number of nodes. Far above any real cluster; it bounds the row's size.
 pub const NODES_MAX: usize = 1024;
@@ -26,9 +26,10 @@ pub const PLACEMENTS_BITS: u32 = 20;
 /// bits. A node that reaches it is replaced, which would take centuries of moves.
 pub const PLACEMENTS_MAX: u32 = (1 << 15) - 1;
 
-/// The Raft peer id of a node's replica of a group that was placed there `before` times.
-pub fn peer_id(node: u64, before: u32) -> u64 {
-    (node << PLACEMENTS_BITS) | u64::from(before)
+/// Returns the Raft peer ID of a node's replica of a group that was placed on the node
+/// `earlier_placements` times earlier.
+pub fn peer_id(node: u64, earlier_placements: u32) -> u64 {
+    (node << PLACEMENTS_BITS) | u64::from(earlier_placements)
 }
 
 /// The Raft group that holds cluster-wide state. Shard `s` is group `s + 1`.
@@ -66,7 +67,7 @@ pub fn peer_of(node: u64, log_group: u32) -> u64 {
     peer_id(node, log_group >> GROUP_BITS)
 }
 
-/// The node of a Raft peer id.
+/// Returns the node ID contained in a Raft peer ID.
 pub fn node_of(peer: u64) -> u64 {
     peer >> PLACEMENTS_BITS
 }
@@ -85,7 +86,7 @@ pub struct LeadershipPause {
 pub struct Placement {
     /// Increases with every placement change in any group, so the higher version is the newer one.
     pub version: u64,
-    /// Raft peer ids.
+    /// Raft peer IDs of the voting replicas.
     pub voters: BTreeSet<u64>,
     /// The node that should lead.
     pub leader: u64,
@@ -95,7 +96,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// The nodes of the voters.
+    /// Returns the IDs of the nodes that host the voters.
     pub fn nodes(&self) -> BTreeSet<u64> {
         self.voters.iter().map(|peer| node_of(*peer)).collect()
     }
@@ -112,11 +113,12 @@ impl Placement {
 /// The parameters a cluster is created with. Only the replication factor may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cluster {
-    /// A UUID.
+    /// The cluster's UUID.
     pub id: [u8; 16],
-    /// A power of two; a message's shard is the low byte of its ULID modulo this.
+    /// Number of shards, a power of two. A message's shard is the low byte of its ULID modulo this
+    /// number.
     pub shards: u32,
-    /// Replicas of each group.
+    /// Number of replicas of each Raft group.
     pub replication_factor: u32,
 }
 
@@ -144,8 +146,8 @@ pub struct ControlState {
     /// Nodes by id.
     pub nodes: BTreeMap<u64, NodeRow>,
     /// Initial nodes that have not announced themselves yet.
-    pub expected: BTreeSet<u64>,
-    /// The highest id that was ever used, also by nodes that are gone.
+    pub unannounced_nodes: BTreeSet<u64>,
+    /// The highest node ID ever used, including by removed nodes.
     pub highest_node: u64,
     /// Nodes that were added but have not announced themselves yet.
     pub joining: BTreeSet<u64>,
@@ -157,19 +159,19 @@ pub struct ControlState {
     pub groups: BTreeMap<u32, Placement>,
     /// How many times each group has been placed on each node, by (group, node).
     pub placement_counts: BTreeMap<(u32, u64), u32>,
-    /// The last [`Placement::version`].
+    /// The highest [`Placement::version`] assigned so far.
     pub version: u64,
     /// The cluster's initial nodes, from which every group's log started.
-    pub first_nodes: Vec<u64>,
+    pub initial_nodes: Vec<u64>,
     /// The initial replication factor. 0 if unknown, in which case the current one is assumed.
-    pub first_factor: u32,
+    pub initial_replication_factor: u32,
     /// The active state machine version. 0 means version 1.
     pub state_machine: u32,
 }
 
 /// Returns each group's initial placement. Deterministic, so the initial nodes agree without
 /// communicating.
-pub fn first_peers(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement> {
+pub fn initial_placements(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement> {
     let map = place::initial_map(
         nodes,
         cluster.shards + 1,
@@ -199,7 +201,10 @@ impl ControlState {
             } => vec![self.create(*cluster, initial_nodes)],
             ControlCommand::AnnounceNode { node, row } => vec![match self.announce(*node, row) {
                 Ok(()) => ControlEffect::Announced { node: *node },
-                Err(why) => ControlEffect::Refused { node: *node, why },
+                Err(reason) => ControlEffect::Refused {
+                    node: *node,
+                    reason,
+                },
             }],
             ControlCommand::AddNode {
                 node,
@@ -208,11 +213,17 @@ impl ControlState {
                 zone,
             } => vec![match self.add(*node, peer_address, client_address, zone) {
                 Ok(()) => ControlEffect::Added { node: *node },
-                Err(why) => ControlEffect::Refused { node: *node, why },
+                Err(reason) => ControlEffect::Refused {
+                    node: *node,
+                    reason,
+                },
             }],
             ControlCommand::RemoveNode { node } => vec![match self.remove(*node) {
                 Ok(effect) => effect,
-                Err(why) => ControlEffect::Refused { node: *node, why },
+                Err(reason) => ControlEffect::Refused {
+                    node: *node,
+                    reason,
+                },
             }],
             ControlCommand::ForgetNode { node } => self.forget(*node),
             ControlCommand::Place {
@@ -222,24 +233,30 @@ impl ControlState {
                 leader,
                 settled,
             } => self.place(*group, *version, voters, *leader, *settled),
-            ControlCommand::PauseLeadership { node, rest } => match self.nodes.contains_key(node) {
-                true => {
-                    self.leadership_pauses.insert(*node, *rest);
-                    vec![ControlEffect::LeadershipPauseChanged { node: *node }]
+            ControlCommand::PauseLeadership { node, pause: rest } => {
+                match self.nodes.contains_key(node) {
+                    true => {
+                        self.leadership_pauses.insert(*node, *rest);
+                        vec![ControlEffect::LeadershipPauseChanged { node: *node }]
+                    }
+                    false => {
+                        let reason = MembershipError::Unknown { node: *node };
+                        vec![ControlEffect::Refused {
+                            node: *node,
+                            reason,
+                        }]
+                    }
                 }
-                false => {
-                    let why = Refusal::Unknown { node: *node };
-                    vec![ControlEffect::Refused { node: *node, why }]
-                }
-            },
+            }
             ControlCommand::ResumeLeadership { node } => {
                 self.leadership_pauses.remove(node);
                 vec![ControlEffect::LeadershipPauseChanged { node: *node }]
             }
             ControlCommand::SetReplicationFactor { factor } => vec![self.set_factor(*factor)],
             ControlCommand::SetVersion { version } => {
-                // A leader that was unaware of a later version may still have proposed this one.
-                self.state_machine = self.version_in_force().max(*version);
+                // Never lower the version. A leader that was unaware of a later version may have
+                // proposed an older one.
+                self.state_machine = self.active_version().max(*version);
                 Vec::new()
             }
             // Config documents are handled by `config::Configuration`.
@@ -252,18 +269,18 @@ impl ControlState {
     /// Returns each group's initial placement, which an empty replica takes as the voter set. Uses
     /// the initial replication factor; with the current one, the replica might count itself as a
     /// voter.
-    pub fn first_groups(&self) -> BTreeMap<u32, Placement> {
+    pub fn initial_groups(&self) -> BTreeMap<u32, Placement> {
         let Some(mut cluster) = self.cluster else {
             return BTreeMap::new();
         };
-        if self.first_factor > 0 {
-            cluster.replication_factor = self.first_factor;
+        if self.initial_replication_factor > 0 {
+            cluster.replication_factor = self.initial_replication_factor;
         }
-        first_peers(&self.first_nodes, &cluster)
+        initial_placements(&self.initial_nodes, &cluster)
     }
 
-    /// The version of the state machine in force.
-    pub fn version_in_force(&self) -> u32 {
+    /// Returns the active state machine version.
+    pub fn active_version(&self) -> u32 {
         self.state_machine.max(1)
     }
 
@@ -272,10 +289,10 @@ impl ControlState {
             Some(first) => ControlEffect::AlreadyCreated(first),
             None => {
                 self.cluster = Some(cluster);
-                self.expected = initial_nodes.iter().copied().take(NODES_MAX).collect();
-                self.first_nodes = self.expected.iter().copied().collect();
-                self.first_factor = cluster.replication_factor;
-                self.groups = first_peers(&self.first_nodes, &cluster);
+                self.unannounced_nodes = initial_nodes.iter().copied().take(NODES_MAX).collect();
+                self.initial_nodes = self.unannounced_nodes.iter().copied().collect();
+                self.initial_replication_factor = cluster.replication_factor;
+                self.groups = initial_placements(&self.initial_nodes, &cluster);
                 for (id, group) in &self.groups {
                     let placed = group.nodes().into_iter().map(|node| ((*id, node), 1));
                     self.placement_counts.extend(placed);
@@ -285,34 +302,35 @@ impl ControlState {
         }
     }
 
-    fn announce(&mut self, node: u64, row: &NodeRow) -> Result<(), Refusal> {
+    fn announce(&mut self, node: u64, row: &NodeRow) -> Result<(), MembershipError> {
         let highest = self.highest_node;
         if node == 0 || node > NODE_MAX {
-            return Err(Refusal::OutOfRange { node });
+            return Err(MembershipError::OutOfRange { node });
         }
         if self.cluster.is_none() {
-            return Err(Refusal::NoCluster { node });
+            return Err(MembershipError::NoCluster { node });
         }
         match self.nodes.get(&node) {
             Some(_) if self.joining.contains(&node) => {}
             Some(known) if known.incarnation != row.incarnation => {
-                return Err(Refusal::DiskMismatch { node, highest });
+                return Err(MembershipError::DiskMismatch { node, highest });
             }
             Some(_) => {}
-            None if self.expected.contains(&node) => {}
-            None if node <= highest => return Err(Refusal::Reused { node, highest }),
-            None => return Err(Refusal::NotAdded { node }),
+            None if self.unannounced_nodes.contains(&node) => {}
+            None if node <= highest => return Err(MembershipError::Reused { node, highest }),
+            None => return Err(MembershipError::NotAdded { node }),
         }
-        self.expected.remove(&node);
+        self.unannounced_nodes.remove(&node);
         self.joining.remove(&node);
-        self.nodes.insert(node, self.announced(node, row));
+        self.nodes
+            .insert(node, self.row_after_announcement(node, row));
         self.highest_node = highest.max(node);
         Ok(())
     }
 
     /// Returns the node's row after an announcement. An empty zone or machine keeps the stored
     /// value.
-    pub fn announced(&self, node: u64, row: &NodeRow) -> NodeRow {
+    pub fn row_after_announcement(&self, node: u64, row: &NodeRow) -> NodeRow {
         let mut row = row.clone();
         if let Some(known) = self.nodes.get(&node) {
             for (reported, known) in [
@@ -333,16 +351,16 @@ impl ControlState {
         peer_address: &Arc<str>,
         client_address: &Arc<str>,
         zone: &Arc<str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MembershipError> {
         let highest = self.highest_node;
         if node == 0 || node > NODE_MAX {
-            return Err(Refusal::OutOfRange { node });
+            return Err(MembershipError::OutOfRange { node });
         }
         if self.cluster.is_none() {
-            return Err(Refusal::NoCluster { node });
+            return Err(MembershipError::NoCluster { node });
         }
         if self.leaving.contains(&node) {
-            return Err(Refusal::Leaving { node, highest });
+            return Err(MembershipError::Leaving { node, highest });
         }
         if let Some(known) = self.nodes.get_mut(&node) {
             known.peer_address = peer_address.clone();
@@ -355,10 +373,10 @@ impl ControlState {
             return Ok(());
         }
         if node <= highest {
-            return Err(Refusal::Reused { node, highest });
+            return Err(MembershipError::Reused { node, highest });
         }
         if self.nodes.len() >= NODES_MAX {
-            return Err(Refusal::TooMany { node });
+            return Err(MembershipError::TooMany { node });
         }
         let row = NodeRow {
             incarnation: [0; 16],
@@ -373,17 +391,17 @@ impl ControlState {
         Ok(())
     }
 
-    fn remove(&mut self, node: u64) -> Result<ControlEffect, Refusal> {
+    fn remove(&mut self, node: u64) -> Result<ControlEffect, MembershipError> {
         if self.leaving.contains(&node) {
             return Ok(ControlEffect::Leaving { node });
         }
         if !self.nodes.contains_key(&node) {
             return match node > 0 && node <= self.highest_node {
                 true => Ok(ControlEffect::Gone { node }),
-                false => Err(Refusal::Unknown { node }),
+                false => Err(MembershipError::Unknown { node }),
             };
         }
-        self.may_leave(node)?;
+        self.check_can_leave(node)?;
         self.leaving.insert(node);
         self.joining.remove(&node);
         Ok(ControlEffect::Leaving { node })
@@ -392,11 +410,11 @@ impl ControlState {
     /// Checks that enough nodes remain for the replication factor if this one leaves.
     ///
     /// # Errors
-    /// [`Refusal::TooFewNodes`] names the first group that would lack a replica.
-    pub fn may_leave(&self, node: u64) -> Result<(), Refusal> {
+    /// [`MembershipError::TooFewNodes`] names the first group that would lack a replica.
+    pub fn check_can_leave(&self, node: u64) -> Result<(), MembershipError> {
         let factor = self.cluster.map_or(0, |cluster| cluster.replication_factor);
-        let left = self.hosts().filter(|id| *id != node).count();
-        let counts = self.hosts().any(|id| id == node);
+        let left = self.replica_hosts().filter(|id| *id != node).count();
+        let counts = self.replica_hosts().any(|id| id == node);
         if !counts || left >= factor as usize {
             return Ok(());
         }
@@ -407,7 +425,7 @@ impl ControlState {
             found.map(|(id, _)| *id)
         };
         let group = on(&|id| id == node).or_else(|| on(&|id| self.leaving.contains(&id)));
-        Err(Refusal::TooFewNodes {
+        Err(MembershipError::TooFewNodes {
             node,
             group: group.unwrap_or(0),
             left,
@@ -417,14 +435,16 @@ impl ControlState {
 
     /// Sets the replication factor. The planner then adjusts each group, one replica at a time.
     fn set_factor(&mut self, factor: u32) -> ControlEffect {
-        let refused = |why| ControlEffect::Refused { node: 0, why };
-        let nodes = self.hosts().count();
+        let refused = |reason| ControlEffect::Refused { node: 0, reason };
+        let nodes = self.replica_hosts().count();
         match &mut self.cluster {
-            None => refused(Refusal::NoCluster { node: 0 }),
-            Some(_) if !matches!(factor, 1 | 3 | 5) => refused(Refusal::BadFactor { factor }),
+            None => refused(MembershipError::NoCluster { node: 0 }),
+            Some(_) if !matches!(factor, 1 | 3 | 5) => {
+                refused(MembershipError::BadFactor { factor })
+            }
             // Only an increase needs to be checked against the node count.
             Some(cluster) if nodes < factor as usize && factor > cluster.replication_factor => {
-                refused(Refusal::TooFewNodesForFactor { factor, nodes })
+                refused(MembershipError::TooFewNodesForFactor { factor, nodes })
             }
             Some(cluster) => {
                 cluster.replication_factor = factor;
@@ -433,8 +453,8 @@ impl ControlState {
         }
     }
 
-    /// Nodes that may be given replicas.
-    fn hosts(&self) -> impl Iterator<Item = u64> {
+    /// Returns the nodes that may be given replicas: those that are neither joining nor leaving.
+    fn replica_hosts(&self) -> impl Iterator<Item = u64> {
         let nodes = self.nodes.keys().copied();
         nodes.filter(|id| !self.joining.contains(id) && !self.leaving.contains(id))
     }

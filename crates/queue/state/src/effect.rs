@@ -1,6 +1,6 @@
-//! The effects of an applied entry. The driver uses them to answer waiting requests, update the
-//! leader's scheduler and account for log segments. Effects are the same on every replica, but most
-//! are acted on only by the leader.
+//! The effects of an applied log entry. The queue node uses them to answer waiting requests, update
+//! the leader's scheduler and account for log segments. Effects are the same on every replica, but
+//! most are acted on only by the leader.
 
 use std::sync::Arc;
 
@@ -41,9 +41,9 @@ pub enum Effect {
         /// The chunk number.
         seq: u32,
     },
-    /// A body extent is now referenced.
+    /// A byte range of a log entry now holds part of a live message body.
     BodyKept(Extent),
-    /// A body extent is no longer referenced.
+    /// A byte range of a log entry no longer holds a live message body.
     BodyDropped(Extent),
     /// An item became Waiting.
     Waiting {
@@ -64,7 +64,7 @@ pub enum Effect {
         /// The item's destination.
         destination: Destination,
     },
-    /// An item was leased. The driver sends it to the delivery node.
+    /// An item was leased. The leader sends it to the delivery node.
     Granted {
         /// The queue item.
         item: ItemId,
@@ -98,8 +98,9 @@ pub enum Effect {
         session: LeaseSessionId,
         /// The node's name.
         node: Arc<str>,
-        /// Items past the final dot that carry over from the previous session, with new tokens.
-        kept: Vec<KeptItem>,
+        /// Items whose SMTP final dot was already sent, which carry over from the previous session
+        /// with new lease tokens.
+        kept: Vec<CarriedOverLease>,
     },
     /// An OpenSession was ignored because a later one from the same node had already been applied.
     OpenRefused {
@@ -108,14 +109,15 @@ pub enum Effect {
     },
     /// The state machine behaves as this version from the next entry on.
     VersionSet {
-        /// See [`crate::version::NEWEST`].
+        /// The new state machine version, at most [`crate::version::NEWEST`].
         version: u32,
     },
-    /// The driver must hash rows now, on every replica. Only the driver knows their encoding.
+    /// Every replica must now hash a range of its rows, to detect divergence. The caller does this,
+    /// because only it knows their encoding.
     DigestRequested {
-        /// The start position.
+        /// Opaque cursor at which hashing starts.
         from: Arc<[u8]>,
-        /// Maximum number of rows.
+        /// Maximum number of rows to hash.
         rows: u32,
     },
     /// A lease grant was skipped because the item is not waiting or not due, or the session is
@@ -159,18 +161,19 @@ pub enum Effect {
         /// The new due time.
         due: Timestamp,
     },
-    /// What an Admin command did to one item; in the order of the command's items.
+    /// The outcome of an admin action for one item. Emitted in the order of the command's items.
     Administered {
         /// The queue item.
         item: ItemId,
         /// The outcome.
-        done: AdminOutcome,
+        outcome: AdminOutcome,
     },
-    /// What a Records command did.
+    /// The result of a command that writes key-value records.
     Records {
         /// The outcome of the writes.
         outcome: RecordsOutcome,
-        /// Includes expired records, whatever the outcome.
+        /// The keys that were added and removed. Includes expired records that were removed, even
+        /// if the writes failed.
         changes: RecordChanges,
     },
     /// An item may be delivered twice, for example after a success under a stale lease or an
@@ -178,14 +181,14 @@ pub enum Effect {
     PossibleDuplicate {
         /// The queue item.
         item: ItemId,
-        /// `stale success`, `unclear`, `lost attempt`.
-        why: &'static str,
+        /// The cause: `stale success`, `ambiguous` or `lost attempt`.
+        cause: &'static str,
     },
 }
 
 /// A leased item that a delivery node keeps across its restart.
 #[derive(Clone, PartialEq, Debug)]
-pub struct KeptItem {
+pub struct CarriedOverLease {
     /// The queue item.
     pub item: ItemId,
     /// The new fencing token.
@@ -196,7 +199,7 @@ pub struct KeptItem {
     pub lane: LaneKey,
 }
 
-/// The answer to a settle.
+/// The outcome of settling a delivery attempt for one item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SettleOutcome {
     /// The results were applied, in full or in part.

@@ -1,7 +1,7 @@
 //! The events of an entry. Deriving them reads rows and changes none.
 //!
-//! Each recipient gets one `Accepted` and one final event. Only a success that `corrects` a
-//! failure can follow that.
+//! Each recipient gets one `Accepted` and one final event. Only a success that `supersedes_failure`
+//! a failure can follow that.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use events::{Attempt, Event};
 use crate::{Item, ItemId, LeaseSessionId, Message, RecipientResult};
 
 /// Collects the events of one entry.
-pub(crate) struct Recorder<'a> {
+pub(crate) struct EventRecorder<'a> {
     pub(super) shard: u32,
     pub(super) events: &'a mut Vec<Event>,
-    /// Where this entry's events begin.
+    /// Index in `events` of the current log entry's first event.
     pub(super) first: usize,
     /// Cache of the last session's node name. An entry's settles usually share one session.
     pub(super) node: Option<(LeaseSessionId, Arc<str>)>,
 }
 
-impl<'a> Recorder<'a> {
+impl<'a> EventRecorder<'a> {
     pub(crate) fn new(shard: u32, events: &'a mut Vec<Event>) -> Self {
-        Recorder {
+        EventRecorder {
             shard,
             first: events.len(),
             events,
@@ -31,12 +31,12 @@ impl<'a> Recorder<'a> {
 }
 
 /// The item that events are about.
-pub(crate) type Subject<'a> = (ItemId, &'a Item, &'a Message);
+pub(crate) type EventSubject<'a> = (ItemId, &'a Item, &'a Message);
 
 impl RecipientResult {
     /// Returns the result without its event-only fields, so that an in-memory row equals one read
     /// from disk.
-    pub(crate) fn stored(&self) -> RecipientResult {
+    pub(crate) fn without_event_fields(&self) -> RecipientResult {
         RecipientResult {
             smart_host: false,
             reason: None,
@@ -48,7 +48,7 @@ impl RecipientResult {
 
 /// Returns the number of attempts so far. Attempts that reached no host count only until one does.
 pub(super) fn attempt_count(item: &Item) -> u32 {
-    item.attempts.saturating_add(item.unreached)
+    item.attempts.saturating_add(item.unreached_attempts)
 }
 
 pub(super) fn attempt(result: &RecipientResult, number: u32) -> Attempt {
@@ -63,8 +63,8 @@ pub(super) fn attempt(result: &RecipientResult, number: u32) -> Attempt {
         reason: result.reason,
         smart_host: result.smart_host,
         duration_ms: result.total_ms,
-        retry_ms: 0,
+        retry_at_ms: 0,
         ambiguous: result.ambiguous,
-        corrects: false,
+        supersedes_failure: false,
     }
 }

@@ -41,7 +41,7 @@ pub use command::*;
 pub use effect::*;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use record_quota::{LIST_BYTES_MAX, USAGE_PREFIX};
+pub use record_quota::{SUPPRESSION_LIST_BYTES_MAX, USAGE_PREFIX};
 pub use records::*;
 pub use row::*;
 pub use rows::{MemoryRows, Rows, Table};

@@ -5,25 +5,25 @@
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Mutation {
     /// The id of a finished message is forgotten within seconds.
-    ForgetEarly,
+    DedupeExpiresEarly,
     /// An item expires early.
     ExpireEarly,
     /// An item is granted though it is not due.
     GrantEarly,
-    /// A failure or deferral under an old token counts.
-    StaleCounts,
-    /// A success under an old token does not count.
+    /// A failure or deferral with a stale lease token is applied.
+    StaleResultApplied,
+    /// A successful delivery with a stale lease token is ignored.
     LateSuccessRefused,
     /// A lease session ends, but its items stay leased.
     SessionsLeaveItems,
     /// An entry's result depends on replica-local state.
-    OwnOpinion,
+    NondeterministicApply,
     /// An abandoned upload is kept forever.
-    UploadsStay,
+    UploadsNeverExpire,
     /// No timer is set for a pending DSN.
     ReportForgotten,
     /// Recipients stay marked as unreported after their DSN is queued.
-    ToldAgain,
+    ReportedTwice,
     /// A deferred item loses its owner override and falls back to the message's tenant.
     OwnerForgotten,
     /// An item that should start held is due immediately.
@@ -45,14 +45,15 @@ pub enum Mutation {
     /// Each further failure postpones the DSN.
     ReportLate,
     /// A late success does not undo a failure that is not reported yet.
-    FailureStays,
+    FailureNotUndone,
     /// A success is not reported although NOTIFY asks for it.
-    SuccessUntold,
+    SuccessNotReported,
     /// A success is reported although the next hop reports it too.
     DsnPassedIgnored,
     /// A delay notice is sent again.
     NoticeRepeated,
-    /// An append is accepted although its head does not match its digest.
+    /// An append is accepted although the header fields prepended by the relay do not match their
+    /// digest.
     HeadUnchecked,
     /// A record is written although it does not have the expected revision.
     RevisionIgnored,
@@ -85,7 +86,7 @@ mod cell {
     /// Returns a value that differs between replicas if the nondeterminism bug is injected, and 0
     /// otherwise.
     pub(crate) fn opinion() -> u64 {
-        if !planted(Mutation::OwnOpinion) {
+        if !planted(Mutation::NondeterministicApply) {
             return 0;
         }
         APPLIED.set(APPLIED.get() + 1);
@@ -102,7 +103,7 @@ mod cell {
     }
 
     pub(crate) const fn opinion() -> u64 {
-        planted(Mutation::OwnOpinion) as u64
+        planted(Mutation::NondeterministicApply) as u64
     }
 }
 

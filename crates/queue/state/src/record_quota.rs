@@ -14,10 +14,10 @@ use crate::{Record, RecordBatch, Rows};
 /// Maximum bytes of one tenant's suppression list, divided evenly among the shards. A million
 /// entries with long notes fit, and the shortest entries fill less than half of
 /// [`crate::RECORDS_MAX`].
-pub const LIST_BYTES_MAX: u64 = 1 << 30;
+pub const SUPPRESSION_LIST_BYTES_MAX: u64 = 1 << 30;
 
-/// Only `apply` writes the rows below this prefix. They do not count as records, and watchers hear
-/// of no changes to them.
+/// Key prefix of the per-tenant usage counters. Only `apply` writes these rows. They do not count
+/// as records, and their changes are not sent to watchers.
 pub const USAGE_PREFIX: &[u8] = b"usage/";
 
 /// Bytes charged per record in addition to its key and value. Changing this requires a new state
@@ -44,7 +44,7 @@ pub(super) fn usage(row: Option<&Record>) -> u64 {
         .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-pub(super) fn growth(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {
+pub(super) fn size_delta(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {
     let size = |value: &Bytes| (RECORD_OVERHEAD + key.len() + value.len()) as i64;
     new.map_or(0, size) - old.map_or(0, |old| size(&old.value))
 }
@@ -63,7 +63,7 @@ impl RecordBatch {
             if let Some(tenant) = tenant_of(key) {
                 let old = rows.records().get(&write.key);
                 *growths.entry(tenant).or_default() +=
-                    growth(key, old.as_deref(), write.value.as_ref());
+                    size_delta(key, old.as_deref(), write.value.as_ref());
             }
         }
         for (tenant, more) in growths {

@@ -17,7 +17,7 @@ pub const RECORDS_MAX: u64 = 10_000_000;
 /// requires a new state machine version.
 pub const RECORDS_EXPIRED_MAX: usize = 1_000;
 
-/// A record's row.
+/// A small replicated key-value entry, such as a suppression or a webhook cursor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// The stored value.
@@ -40,8 +40,8 @@ impl Record {
     }
 }
 
-/// A position in the expiry index. The revision lets a sweep resume among many records that expire
-/// at the same time, without reading past the tombstones of all those it has removed.
+/// A position in the record expiry index. The revision lets the cleanup resume among many records
+/// that expire at the same time, without reading past the tombstones of those already removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RecordExpiry {
     /// When the record expires.
@@ -57,7 +57,8 @@ pub struct RecordWrite {
     pub key: Bytes,
     /// `None` deletes the record.
     pub value: Option<Bytes>,
-    /// The revision that the record must have before the entry; 0: it must be absent.
+    /// If set, the revision that the record must have for the write to succeed. 0 means that it
+    /// must not exist.
     pub expected: Option<u64>,
     /// See [`Record::expires`]. A time in the past deletes the record.
     pub expires: Option<Timestamp>,

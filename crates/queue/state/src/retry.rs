@@ -20,19 +20,19 @@ pub const DELAY_MS_MIN: u64 = 1000;
 /// Grace period for mail that expired while delivery was impossible, in ms. Covers networks,
 /// resolvers and hosts that recover after this relay does, and the usual five minutes of
 /// greylisting.
-pub const OVERDUE_MS: u64 = 15 * MINUTE_MS;
+pub const OVERDUE_GRACE_MS: u64 = 15 * MINUTE_MS;
 
 /// The retry schedule and lifetime of queue items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Policy {
+pub struct RetryPolicy {
     /// Delay after the first attempt in which a host was offered the message, ms.
-    pub first_ms: u64,
+    pub first_delay_ms: u64,
     /// Cap on the delay, which doubles after each attempt, in ms.
-    pub max_ms: u64,
+    pub max_delay_ms: u64,
     /// Delay after the first attempt in which no host accepted a session, in ms. Such retries are
     /// cheap, and the network may have recovered.
     pub unreached_first_ms: u64,
-    /// Like `max_ms`, for attempts that reached no host.
+    /// Maximum retry delay in ms after attempts that reached no host.
     pub unreached_max_ms: u64,
     /// Minimum delay after the connection was lost following the final dot, in ms. Each such retry
     /// can deliver a duplicate.
@@ -46,11 +46,11 @@ pub struct Policy {
     pub notice_ms: Option<u64>,
 }
 
-impl Default for Policy {
-    fn default() -> Policy {
-        Policy {
-            first_ms: 5 * MINUTE_MS,
-            max_ms: 4 * HOUR_MS,
+impl Default for RetryPolicy {
+    fn default() -> RetryPolicy {
+        RetryPolicy {
+            first_delay_ms: 5 * MINUTE_MS,
+            max_delay_ms: 4 * HOUR_MS,
             unreached_first_ms: MINUTE_MS,
             unreached_max_ms: HOUR_MS,
             ambiguous_ms: 30 * MINUTE_MS,
@@ -79,21 +79,21 @@ pub enum PolicyError {
     /// The jitter exceeds 50%.
     #[error("a jitter of {0} % is too much; give at most 50 %")]
     Jitter(u8),
-    /// Lifetime out of bounds.
+    /// The message lifetime is not above the first retry delay, or exceeds the maximum.
     #[error(
         "a lifetime of {0} ms is out of bounds; give more than the first delay and at most {LIFETIME_MS_MAX} ms"
     )]
     Lifetime(u64),
 }
 
-impl Policy {
+impl RetryPolicy {
     /// Validates the policy.
     ///
     /// # Errors
     /// Reports the first field that is out of bounds.
     pub fn validate(&self) -> Result<(), PolicyError> {
         for (first, max) in [
-            (self.first_ms, self.max_ms),
+            (self.first_delay_ms, self.max_delay_ms),
             (self.unreached_first_ms, self.unreached_max_ms),
         ] {
             if first < DELAY_MS_MIN {
@@ -106,28 +106,28 @@ impl Policy {
         if self.jitter_percent > 50 {
             return Err(PolicyError::Jitter(self.jitter_percent));
         }
-        if self.lifetime_ms <= self.first_ms || self.lifetime_ms > LIFETIME_MS_MAX {
+        if self.lifetime_ms <= self.first_delay_ms || self.lifetime_ms > LIFETIME_MS_MAX {
             return Err(PolicyError::Lifetime(self.lifetime_ms));
         }
         Ok(())
     }
 
-    /// When a message that is appended now expires.
+    /// Returns the expiry time of a message appended at `now`.
     pub fn expires(&self, now: Timestamp) -> Timestamp {
         now.plus(self.lifetime_ms)
     }
 
     /// Returns when the delay notification is due for a message appended at `now`.
-    pub fn notice(&self, now: Timestamp) -> Option<Timestamp> {
+    pub fn delay_notice_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.notice_ms
             .map(|ms| now.plus(ms))
             .filter(|notice| *notice < self.expires(now))
     }
 
-    /// The retry time for a lease session's lost items after the first loss (see
-    /// [`crate::Command::ExpireSession`]).
+    /// Returns the retry time for items whose lease ended without a result more than once in a row
+    /// (see [`crate::Command::ExpireSession`]).
     pub fn lost_attempt_retry_at(&self, now: Timestamp, jitter: f64) -> Timestamp {
-        now.plus(self.add_jitter(self.first_ms, jitter))
+        now.plus(self.add_jitter(self.first_delay_ms, jitter))
     }
 
     /// Returns the minimum gap between this attempt and a retry moved up to the expiry time: the
@@ -135,7 +135,7 @@ impl Policy {
     /// allows a second attempt.
     fn min_delay_ms(&self, history: AttemptHistory) -> u64 {
         let first = match history.unreached {
-            0 => self.first_ms,
+            0 => self.first_delay_ms,
             _ => self.unreached_first_ms,
         };
         let least = match history.ambiguous {
@@ -148,7 +148,7 @@ impl Policy {
     /// Returns how long overdue mail is retried once delivery is possible again. Never exceeds the
     /// policy's lifetime.
     pub fn overdue_ms(&self) -> u64 {
-        OVERDUE_MS.min(self.lifetime_ms)
+        OVERDUE_GRACE_MS.min(self.lifetime_ms)
     }
 
     /// Adds jitter to a delay. Never shortens it.
@@ -190,8 +190,8 @@ pub enum RetryDecision {
 ///
 /// A retry that would fall after `expires` is moved up to `expires`. If that is less than the first
 /// delay away, the item is given up instead, since so early a retry would get the same result.
-pub fn next(
-    policy: &Policy,
+pub fn decide_retry(
+    policy: &RetryPolicy,
     history: AttemptHistory,
     now: Timestamp,
     expires: Timestamp,
@@ -207,7 +207,7 @@ pub fn next(
             policy.unreached_max_ms,
         )
     } else {
-        exponential_backoff(policy.first_ms, history.attempts, policy.max_ms)
+        exponential_backoff(policy.first_delay_ms, history.attempts, policy.max_delay_ms)
     };
     let delay = if history.ambiguous {
         delay.max(policy.ambiguous_ms)
@@ -217,11 +217,11 @@ pub fn next(
     retry_before(policy, history, now, expires, delay, jitter)
 }
 
-/// Like [`next`], for mail that expired while delivery was impossible. It is retried for
-/// [`Policy::overdue_ms`] from `since`, when delivery became possible. The backoff restarts,
+/// Like [`decide_retry`], for mail that expired while delivery was impossible. It is retried for
+/// [`RetryPolicy::overdue_ms`] from `since`, when delivery became possible. The backoff restarts,
 /// because attempts before the outage are irrelevant: each delay equals the time elapsed.
-pub fn next_overdue(
-    policy: &Policy,
+pub fn decide_overdue_retry(
+    policy: &RetryPolicy,
     history: AttemptHistory,
     now: Timestamp,
     since: Timestamp,
@@ -239,7 +239,7 @@ pub fn next_overdue(
 
 /// Schedules a retry after `delay` or at `end`, or gives up if `end` is too close.
 fn retry_before(
-    policy: &Policy,
+    policy: &RetryPolicy,
     history: AttemptHistory,
     now: Timestamp,
     end: Timestamp,
@@ -256,7 +256,7 @@ fn retry_before(
     }
 }
 
-/// The delay after the `nth` attempt.
+/// Returns the delay in ms after the `nth` attempt, doubling from `first_ms` up to `max_ms`.
 fn exponential_backoff(first_ms: u64, nth: u32, max_ms: u64) -> u64 {
     let doublings = nth.saturating_sub(1).min(32);
     first_ms.saturating_mul(1 << doublings).min(max_ms)
@@ -268,13 +268,15 @@ mod tests {
 
     use super::*;
 
-    fn delays(policy: &Policy, history: impl Fn(u32) -> AttemptHistory) -> Vec<u64> {
+    fn delays(policy: &RetryPolicy, history: impl Fn(u32) -> AttemptHistory) -> Vec<u64> {
         let far = Timestamp(u64::MAX);
         (1..9)
-            .map(|n| match next(policy, history(n), Timestamp(0), far, 0.0) {
-                RetryDecision::Retry(at) => at.0 / MINUTE_MS,
-                RetryDecision::GiveUp => 0,
-            })
+            .map(
+                |n| match decide_retry(policy, history(n), Timestamp(0), far, 0.0) {
+                    RetryDecision::Retry(at) => at.0 / MINUTE_MS,
+                    RetryDecision::GiveUp => 0,
+                },
+            )
             .collect()
     }
 
@@ -285,7 +287,7 @@ mod tests {
             ..AttemptHistory::default()
         };
         assert_eq!(
-            delays(&Policy::default(), reached),
+            delays(&RetryPolicy::default(), reached),
             [5, 10, 20, 40, 80, 160, 240, 240]
         );
     }
@@ -298,27 +300,27 @@ mod tests {
             ambiguous: false,
         };
         assert_eq!(
-            delays(&Policy::default(), unreached),
+            delays(&RetryPolicy::default(), unreached),
             [1, 2, 4, 8, 16, 32, 60, 60]
         );
     }
 
     #[test]
-    fn an_ambiguous_end_waits_longer() {
+    fn ambiguous_result_delays_the_retry() {
         let ambiguous = |attempts| AttemptHistory {
             attempts,
             unreached: 0,
             ambiguous: true,
         };
         assert_eq!(
-            delays(&Policy::default(), ambiguous),
+            delays(&RetryPolicy::default(), ambiguous),
             [30, 30, 30, 40, 80, 160, 240, 240]
         );
     }
 
     #[test]
     fn the_last_attempt_is_at_expiry_and_then_it_gives_up() {
-        let policy = Policy::default();
+        let policy = RetryPolicy::default();
         let history = AttemptHistory {
             attempts: 30,
             ..AttemptHistory::default()
@@ -326,11 +328,11 @@ mod tests {
         let expires = Timestamp(policy.lifetime_ms);
         let near = Timestamp(policy.lifetime_ms - HOUR_MS);
         assert_eq!(
-            next(&policy, history, near, expires, 0.5),
+            decide_retry(&policy, history, near, expires, 0.5),
             RetryDecision::Retry(expires)
         );
         assert_eq!(
-            next(&policy, history, expires, expires, 0.5),
+            decide_retry(&policy, history, expires, expires, 0.5),
             RetryDecision::GiveUp
         );
     }
@@ -338,7 +340,7 @@ mod tests {
     /// An attempt 1 ms before expiry must not be repeated 1 ms later.
     #[test]
     fn no_final_retry_if_expiry_is_within_the_first_delay() {
-        let policy = Policy::default();
+        let policy = RetryPolicy::default();
         let reached = AttemptHistory {
             attempts: 30,
             ..AttemptHistory::default()
@@ -353,13 +355,13 @@ mod tests {
         };
         let expires = Timestamp(policy.lifetime_ms);
         for (history, least_ms) in [
-            (reached, policy.first_ms),
+            (reached, policy.first_delay_ms),
             (unreached, policy.unreached_first_ms),
             (ambiguous, policy.ambiguous_ms),
         ] {
             let at = |left_ms: u64| {
                 let now = Timestamp(policy.lifetime_ms - left_ms);
-                next(&policy, history, now, expires, 0.0)
+                decide_retry(&policy, history, now, expires, 0.0)
             };
             assert_eq!(at(least_ms), RetryDecision::Retry(expires), "{history:?}");
             assert_eq!(at(least_ms - 1), RetryDecision::GiveUp, "{history:?}");
@@ -369,10 +371,10 @@ mod tests {
 
     #[test]
     fn a_first_delay_as_long_as_the_lifetime_leaves_a_second_attempt() {
-        let policy = Policy {
-            first_ms: HOUR_MS,
+        let policy = RetryPolicy {
+            first_delay_ms: HOUR_MS,
             lifetime_ms: HOUR_MS,
-            ..Policy::default()
+            ..RetryPolicy::default()
         };
         let first = AttemptHistory {
             attempts: 1,
@@ -380,25 +382,25 @@ mod tests {
         };
         let (now, expires) = (Timestamp(MINUTE_MS), Timestamp(HOUR_MS));
         assert_eq!(
-            next(&policy, first, now, expires, 0.0),
+            decide_retry(&policy, first, now, expires, 0.0),
             RetryDecision::Retry(expires)
         );
     }
 
     #[test]
     fn defaults_are_valid_and_invalid_policies_are_rejected() {
-        let policy = Policy::default();
+        let policy = RetryPolicy::default();
         assert_eq!(policy.validate(), Ok(()));
         assert_eq!(
-            Policy {
-                first_ms: 5,
+            RetryPolicy {
+                first_delay_ms: 5,
                 ..policy
             }
             .validate(),
             Err(PolicyError::DelayTooShort(5))
         );
         assert_eq!(
-            Policy {
+            RetryPolicy {
                 jitter_percent: 90,
                 ..policy
             }
@@ -406,21 +408,21 @@ mod tests {
             Err(PolicyError::Jitter(90))
         );
         assert_eq!(
-            Policy {
+            RetryPolicy {
                 lifetime_ms: 0,
                 ..policy
             }
             .validate(),
             Err(PolicyError::Lifetime(0))
         );
-        let crossed = Policy {
-            max_ms: MINUTE_MS,
+        let crossed = RetryPolicy {
+            max_delay_ms: MINUTE_MS,
             ..policy
         };
         assert_eq!(
             crossed.validate(),
             Err(PolicyError::MaxBelowFirst {
-                first: policy.first_ms,
+                first: policy.first_delay_ms,
                 max: MINUTE_MS
             })
         );
@@ -429,12 +431,18 @@ mod tests {
     /// A retry must never come before the time that a host requested.
     #[test]
     fn jitter_only_adds() {
-        let policy = Policy::default();
+        let policy = RetryPolicy::default();
         let first = AttemptHistory {
             attempts: 1,
             ..AttemptHistory::default()
         };
-        let after = |jitter| match next(&policy, first, Timestamp(0), Timestamp(u64::MAX), jitter) {
+        let after = |jitter| match decide_retry(
+            &policy,
+            first,
+            Timestamp(0),
+            Timestamp(u64::MAX),
+            jitter,
+        ) {
             RetryDecision::Retry(at) => at.0,
             RetryDecision::GiveUp => 0,
         };
@@ -450,11 +458,11 @@ mod tests {
     /// Returns the attempt times, in minutes, for overdue mail that is deliverable from time 0 if
     /// every attempt ends like `history`.
     fn overdue_attempts(history: AttemptHistory) -> Vec<u64> {
-        let policy = Policy::default();
+        let policy = RetryPolicy::default();
         let (mut at, mut attempts) = (Timestamp(0), Vec::new());
         loop {
             attempts.push(at.0 / MINUTE_MS);
-            match next_overdue(&policy, history, at, Timestamp(0), 0.0) {
+            match decide_overdue_retry(&policy, history, at, Timestamp(0), 0.0) {
                 RetryDecision::Retry(next) => at = next,
                 RetryDecision::GiveUp => return attempts,
             }
@@ -486,15 +494,15 @@ mod tests {
             attempts: u32, unreached in 0u32..9, ambiguous: bool, now in 0u64..1 << 50,
             left in prop_oneof![1..HOUR_MS, 1u64..1 << 40], jitter: f64,
         ) {
-            let policy = Policy::default();
+            let policy = RetryPolicy::default();
             let history = AttemptHistory { attempts, unreached, ambiguous };
             let least = policy.min_delay_ms(history);
             let (now, expires) = (Timestamp(now), Timestamp(now + left));
-            match next(&policy, history, now, expires, jitter) {
+            match decide_retry(&policy, history, now, expires, jitter) {
                 RetryDecision::Retry(at) => {
                     prop_assert!(at <= expires);
                     prop_assert!(at.0 - now.0 >= least);
-                    prop_assert!(at.0 - now.0 <= policy.max_ms + policy.max_ms / 10);
+                    prop_assert!(at.0 - now.0 <= policy.max_delay_ms + policy.max_delay_ms / 10);
                 }
                 RetryDecision::GiveUp => prop_assert!(left < least, "gave up before expiry"),
             }

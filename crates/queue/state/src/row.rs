@@ -23,11 +23,11 @@ pub struct Extent {
 /// The stored row of a queued message.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Message {
-    /// See [`crate::MessageFacts`].
+    /// The namespace that accepted the message.
     pub tenant: Arc<str>,
-    /// See [`crate::MessageFacts`].
+    /// The mail class assigned by a RelayDomain or account.
     pub class: Arc<str>,
-    /// See [`crate::MessageFacts`].
+    /// Priority from -9 to 9 (RFC 6710).
     pub priority: i8,
     /// The envelope sender. Empty for the null path.
     pub return_path: Arc<str>,
@@ -38,12 +38,12 @@ pub struct Message {
     /// When any undelivered recipients fail.
     pub expires: Timestamp,
     /// When the delay notification is due.
-    pub notice: Option<Timestamp>,
+    pub delay_notice_at: Option<Timestamp>,
     /// Body size in bytes.
     pub size: u64,
-    /// Digest of the body, excluding the `head` if there is one.
+    /// Digest of the body, excluding the header fields that the relay prepended (`head`), if any.
     pub digest: Digest,
-    /// See [`crate::MessageFacts`].
+    /// Size and digest of the header fields that the relay prepended.
     pub head: Option<HeadDigest>,
     /// Size of the header block in bytes.
     pub header_size: u32,
@@ -51,19 +51,20 @@ pub struct Message {
     pub eight_bit: bool,
     /// SMTPUTF8 was declared.
     pub smtputf8: bool,
-    /// The body, in order.
+    /// The byte ranges in the log that hold the body, in order.
     pub body: Vec<Extent>,
     /// Number of items still in the queue.
     pub items_left: u32,
     /// Whether this message is a DSN. A DSN never triggers another.
-    pub is_report: bool,
+    pub is_dsn: bool,
     /// The worst outcome among the message's items so far.
-    pub ending: MessageOutcome,
+    pub outcome: MessageOutcome,
     /// Where the message came from.
     pub origin: Arc<Origin>,
     /// W3C traceparent.
     pub trace_context: Arc<str>,
-    /// See [`crate::MessageFacts`].
+    /// The sender's DSN parameters (RFC 3461). `None` if there are none for the message or any
+    /// recipient.
     pub dsn: Option<Arc<MessageDsn>>,
     /// The pending DSN for recipients that have ended but are not yet reported.
     pub pending_dsn: Option<PendingDsn>,
@@ -79,13 +80,13 @@ impl Message {
     }
 }
 
-/// The scope and due time of a message's pending DSN. Its row in `timers` uses [`ItemId::REPORT`]
-/// as the item number.
+/// The scope and due time of a message's pending DSN. Its row in `timers` uses
+/// [`ItemId::DSN_TIMER`] as the item number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingDsn {
     /// Number of unreported recipients.
     pub recipients: u32,
-    /// Items that are [`ItemState::Settled`].
+    /// Number of the message's items that are [`ItemState::Settled`] and wait for this DSN.
     pub items: u32,
     /// When the DSN is due.
     pub due: Timestamp,
@@ -101,7 +102,7 @@ pub struct Item {
     /// Attempts that reached a host.
     pub attempts: u32,
     /// Consecutive attempts that reached no host. These use a separate retry schedule.
-    pub unreached: u32,
+    pub unreached_attempts: u32,
     /// Leases that ended without a result. See `LOST_ATTEMPTS_MAX`.
     pub lost_attempts: u32,
     /// An admin action to apply when the current lease ends.
@@ -117,7 +118,7 @@ pub struct Item {
     pub timer: Timestamp,
     /// Text of the last deferral, at most [`crate::RESULT_TEXT_MAX`] bytes.
     pub reason: Arc<str>,
-    /// See [`crate::ItemFacts`].
+    /// Overrides the message's tenant, class and principal for this item.
     pub owner: Option<Arc<Owner>>,
     /// Number of ended recipients not yet reported to the sender.
     pub unreported: u32,
@@ -171,7 +172,7 @@ pub struct LaneKey {
 
 impl ItemId {
     /// Reserved item number that marks a message's DSN timer in `timers`.
-    pub const REPORT: u32 = u32::MAX;
+    pub const DSN_TIMER: u32 = u32::MAX;
 }
 
 /// The states of an item.
@@ -217,9 +218,9 @@ pub enum PendingAction {
 pub struct Recipient {
     /// The address as sent in RCPT.
     pub address: Arc<str>,
-    /// The last result; terminal when Delivered or Failed.
+    /// The recipient's last delivery result. Final if it is `Delivered` or `Failed`.
     pub result: Option<RecipientResult>,
-    /// See [`crate::ItemFacts`].
+    /// The recipient's DSN parameters (RFC 3461), if any.
     pub dsn: Option<Arc<RecipientDsn>>,
     /// When the recipient ended, if that has not yet been reported to the sender.
     pub unreported_since: Option<Timestamp>,
@@ -247,7 +248,7 @@ pub struct RecipientId {
 /// mail within a minute is contiguous and can be skipped with one seek.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DueKey {
-    /// `due` in whole minutes.
+    /// The due time in whole minutes since the Unix epoch.
     pub minute: u64,
     /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
@@ -262,7 +263,7 @@ pub struct DueKey {
 }
 
 impl DueKey {
-    /// The key of an item of a message with this class and priority.
+    /// Creates the `due` index key for an item with this class, destination, priority and due time.
     pub fn new(
         item: ItemId,
         class: &Arc<str>,
@@ -293,7 +294,7 @@ pub struct LeaseSession {
     pub sequence: u64,
     /// Boot ID of the node's kernel.
     pub boot_id: Arc<str>,
-    /// Cluster time of the entry that opened it.
+    /// Cluster time of the log entry that opened the session.
     pub opened: Timestamp,
 }
 
@@ -309,23 +310,23 @@ pub struct InFlight {
 /// Item counts for one destination. The row is deleted when all are 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DestinationCounts {
-    /// Items Waiting.
+    /// Number of waiting items.
     pub waiting: u64,
-    /// Items Leased.
+    /// Number of leased items.
     pub leased: u64,
-    /// Items Held.
+    /// Number of held items.
     pub held: u64,
 }
 
 /// The dedupe record of a finished message, kept for [`crate::DEDUPE_MS`] after its Append.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Finished {
+pub struct DedupeRecord {
     /// Body digest, which distinguishes a retry from a different body with the same ID.
     pub digest: Digest,
     /// Cluster time at which this record expires.
     pub expires_at: Timestamp,
     /// The message's outcome, for display.
-    pub ending: MessageOutcome,
+    pub outcome: MessageOutcome,
 }
 
 /// A message's outcome: the worst outcome among its recipients.
@@ -340,11 +341,11 @@ pub enum MessageOutcome {
     Dropped,
 }
 
-/// Key of `forgets`, the expiry index for the few `finished` rows that the ULID-ordered sweep would
-/// not find in time. These messages were appended long after their ULID time, such as slow large
-/// uploads.
+/// Key of the `forgets` table, the expiry index for the few dedupe records that cleanup in ULID
+/// order would not find in time. Their messages were appended long after their ULID timestamp, such
+/// as slow large uploads.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ForgetKey {
+pub struct DedupeExpiryKey {
     /// Expiry, in cluster time.
     pub at: Timestamp,
     /// The message ID.
@@ -354,12 +355,12 @@ pub struct ForgetKey {
 /// A large message that is still being uploaded in chunks.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Upload {
-    /// Its chunks so far, in order.
+    /// Log locations of the chunks received so far, in order.
     pub chunks: Vec<Extent>,
     /// Bytes received so far.
     pub bytes: u64,
     /// Cluster time of the last chunk.
-    pub last: Timestamp,
+    pub last_chunk_at: Timestamp,
 }
 
 /// Key of `timers`: an item's next delay notification or expiry. Only waiting items have a row,
@@ -378,29 +379,30 @@ pub struct TimerKey {
 pub struct ShardState {
     /// The highest cluster time applied.
     pub time: Timestamp,
-    /// Live messages.
+    /// Number of messages in the queue.
     pub messages: u64,
     /// Total body size of live messages, in bytes.
     pub bytes: u64,
     /// Total size of incomplete uploads, in bytes.
     pub upload_bytes: u64,
-    /// Items Waiting.
+    /// Number of waiting items.
     pub waiting: u64,
-    /// Items Leased.
+    /// Number of leased items.
     pub leased: u64,
-    /// Items Held.
+    /// Number of held items.
     pub held: u64,
-    /// Cursor of the `finished` sweep. Rows below this ULID are not visited.
-    pub sweep_from: Ulid,
-    /// Cluster time before which the sweep of `finished` finds nothing.
-    pub sweep_at: Timestamp,
-    /// Cursor of the `forgets` sweep.
-    pub forget_from: Timestamp,
+    /// Cursor for the cleanup of expired dedupe records in ULID order. Rows below this ULID are not
+    /// visited.
+    pub dedupe_cleanup_from: Ulid,
+    /// Cluster time of the next cleanup of expired dedupe records.
+    pub dedupe_cleanup_at: Timestamp,
+    /// Cursor for the cleanup of dedupe records through the `forgets` expiry index.
+    pub dedupe_expiry_from: Timestamp,
     /// The version set by [`crate::Command::SetVersion`]. 0 means version 1.
     pub version: u32,
-    /// Rows in `records`.
+    /// Number of key-value records in the shard.
     pub records: u64,
-    /// No row of `record_expiries` lies before this position; `None`: there are none.
+    /// Lower bound of the record expiry index (`record_expiries`). `None` if the index is empty.
     pub next_record_expiry: Option<crate::RecordExpiry>,
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use message::{Destination, Ulid};
 
 use crate::{
-    DestinationCounts, DueKey, Finished, ForgetKey, InFlight, Item, ItemId, LeaseSession,
+    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, InFlight, Item, ItemId, LeaseSession,
     LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, ShardState, TimerKey,
     Upload,
 };
@@ -37,23 +37,24 @@ pub trait Rows {
     fn items(&mut self) -> &mut dyn Table<ItemId, Item>;
     /// Recipients of live items.
     fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient>;
-    /// Every Waiting item.
+    /// Index of all waiting items, ordered by due minute.
     fn due(&mut self) -> &mut dyn Table<DueKey, ()>;
-    /// Every Leased item.
+    /// Index of all leased items, by lease session.
     fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight>;
-    /// Every Held item.
+    /// Index of all held items.
     fn held(&mut self) -> &mut dyn Table<ItemId, ()>;
-    /// Counts by destination.
+    /// Item counts by destination.
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts>;
     /// Dedupe records of finished messages.
-    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished>;
-    /// Expiry index for some `finished` rows. See [`ForgetKey`].
-    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()>;
+    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord>;
+    /// Expiry index for the dedupe records that cannot be cleaned up in ULID order. See
+    /// [`DedupeExpiryKey`].
+    fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()>;
     /// Large messages that are being uploaded.
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload>;
     /// Open lease sessions.
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession>;
-    /// The next notice or expiry of each Waiting item.
+    /// The time of each waiting item's next delay notification or expiry, and of each pending DSN.
     fn timers(&mut self) -> &mut dyn Table<TimerKey, ()>;
     /// Records by key, including expired ones that are not removed yet.
     fn records(&mut self) -> &mut dyn Table<Bytes, Record>;
@@ -97,8 +98,8 @@ pub struct MemoryRows {
     inflight: BTreeMap<(LeaseSessionId, ItemId), Arc<InFlight>>,
     held: BTreeMap<ItemId, Arc<()>>,
     destinations: BTreeMap<Destination, Arc<DestinationCounts>>,
-    finished: BTreeMap<Ulid, Arc<Finished>>,
-    forgets: BTreeMap<ForgetKey, Arc<()>>,
+    finished: BTreeMap<Ulid, Arc<DedupeRecord>>,
+    dedupe_expiries: BTreeMap<DedupeExpiryKey, Arc<()>>,
     uploads: BTreeMap<Ulid, Arc<Upload>>,
     sessions: BTreeMap<LeaseSessionId, Arc<LeaseSession>>,
     timers: BTreeMap<TimerKey, Arc<()>>,
@@ -134,11 +135,11 @@ impl Rows for MemoryRows {
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
         &mut self.destinations
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished> {
+    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
         &mut self.finished
     }
-    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()> {
-        &mut self.forgets
+    fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
+        &mut self.dedupe_expiries
     }
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
         &mut self.uploads

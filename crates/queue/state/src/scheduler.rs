@@ -1,12 +1,14 @@
 //! The leader's scheduler, which decides which waiting item of a shard goes to which delivery node.
-//! Pure: effects keep it current, and a bounded scan of `due` fills it.
+//! It performs no I/O of its own: effects of applied entries keep it current, and a bounded scan of
+//! the `due` index fills it.
 //!
 //! A *lane* is one tenant's mail of one class for one destination ([`LaneKey`]). Each *consumer* (a
 //! lease session with an open stream) serves tenants round-robin, and each tenant's lanes
 //! round-robin. A *head* is a waiting item cached in memory. There are at most
-//! [`HEADS_PER_LANE_MAX`] per lane and [`HEADS_PER_SHARD_MAX`] in total, plus a small reserve. The
-//! rest stay on disk until there is room, so a dead destination with millions of items costs
-//! neither memory nor credit.
+//! [`CACHED_ITEMS_PER_LANE_MAX`] per lane and [`CACHED_ITEMS_PER_SHARD_MAX`] in total, plus a small
+//! *reserve* cache that is shared fairly among tenants. The rest stay on disk until there is room,
+//! so a dead destination with millions of items costs neither memory nor credit (a consumer's
+//! capacity for more items and bytes).
 //!
 //! The keys of `due` have no tenant, so the lanes of one destination and class (a *group*) are
 //! interleaved on disk. Several readers share the work:
@@ -22,10 +24,10 @@
 //!
 //! **Starvation bound:** a lane is eligible if it has a ready item and an open window, its bytes
 //! are within [`BYTE_SHARE_DIVISOR`], its destination's bytes are within the remaining credit, and
-//! it is neither busy nor parked. A tenant with an eligible lane is served within as many picks as
-//! the consumer's ring has tenants. The lane is served within as many of those turns as the tenant
-//! has lanes in the ring. Within a lane the highest priority goes first, but every
-//! [`AGING_INTERVAL`]th pick takes the oldest item of the lowest priority.
+//! it is neither busy nor parked (paused by the consumer). A tenant with an eligible lane is served
+//! within as many picks as the consumer's round-robin ring has tenants. The lane is served within
+//! as many of those turns as the tenant has lanes in the ring. Within a lane the highest priority
+//! goes first, but every [`AGING_INTERVAL`]th pick takes the oldest item of the lowest priority.
 //!
 //! **Lateness bound:** the rows of one minute are ordered by priority. If a full lane left rows on
 //! disk, a due row may sit behind a higher-priority row that is due later; both are read before
@@ -34,10 +36,10 @@
 //! for one sweep pass at the same rate, plus the pause between passes. It waits for more passes if
 //! its lane or tenant has used up its share of the reserve.
 
-mod behind;
 mod consumer;
 mod lane;
 mod lanes;
+mod refill;
 mod ring;
 mod span;
 mod survey;
@@ -48,10 +50,10 @@ use std::sync::Arc;
 
 use message::{Destination, Ulid};
 
-use consumer::{Consumer, LaneCapacity, Park};
-use lane::{Head, LaneId, first_lane_key};
-use lanes::{Inserted, Lanes};
-use span::{LaneGroup, PAGE_ROWS, Position, Span, SpanReader, Step};
+use consumer::{Consumer, LaneCapacity, LanePause};
+use lane::{CachedItem, LaneId, first_lane_key};
+use lanes::{InsertOutcome, Lanes};
+use span::{LaneGroup, PAGE_ROWS, Position, Span, SpanReader, SpanStep};
 use survey::Survey;
 
 use crate::apply::next_ulid;
@@ -59,16 +61,18 @@ use crate::{DueKey, Effect, ItemId, LaneKey, LeaseSessionId, Rows, Timestamp};
 
 pub use consumer::{BYTE_SHARE_DIVISOR, FLOWS_MAX, WINDOW_ITEMS};
 pub use lane::AGING_INTERVAL;
-pub use survey::{SURVEY_EVERY_MS, SURVEY_ROWS};
+pub use survey::{SURVEY_INTERVAL_MS, SURVEY_ROWS};
 
-/// Maximum items of one lane cached in memory. Seconds of work for a fast next hop, enough to cover
-/// reading more.
-pub const HEADS_PER_LANE_MAX: usize = 1_000;
+/// Maximum number of waiting items cached in memory per lane (one tenant's mail of one class for
+/// one destination). This is several seconds of work for a fast next hop, which leaves time to read
+/// more from disk.
+pub const CACHED_ITEMS_PER_LANE_MAX: usize = 1_000;
 
-/// Maximum cached items per shard, and also maximum lanes. About 20 MB per shard with long lanes.
-pub const HEADS_PER_SHARD_MAX: usize = 100_000;
+/// Maximum number of waiting items cached in memory per shard, and also the maximum number of lanes
+/// (queues per tenant, class and destination). Takes about 20 MB per shard with long lanes.
+pub const CACHED_ITEMS_PER_SHARD_MAX: usize = 100_000;
 
-/// Items that are due within this time are read ahead, ms.
+/// Items that become due within this many milliseconds are read into memory ahead of time.
 pub const READ_AHEAD_MS: u64 = 2 * 60 * 1000;
 
 /// Approximate row budget for one call of [`Scheduler::load`]. Takes a few milliseconds.
@@ -76,44 +80,45 @@ pub const LOAD_ROWS_MAX: usize = 4096;
 
 /// Cost of looking up a row's tenant, in rows: two point reads, each more expensive than a range
 /// step.
-const LOOKUP_ROWS: usize = 4;
+const TENANT_LOOKUP_COST_ROWS: usize = 4;
 
 /// Maximum postponed items. About 20 MB per shard, the same as the item cache.
 const POSTPONED_MAX: usize = 100_000;
 
-/// Placeholder session for postponed items, which belong to no consumer.
+/// Placeholder lease session for postponed items, which belong to no delivery node.
 const NO_SESSION: LeaseSessionId = LeaseSessionId(u64::MAX);
 
-/// Maximum parked lanes per consumer, more than fit in memory with the reserve. Further lanes are
-/// not parked.
-pub const PARKS_MAX: usize = 125_000;
+/// Maximum number of lanes (queues per tenant, class and destination) that one delivery node can
+/// park, that is, pause. More than fit in memory. Requests for further lanes are ignored.
+pub const PARKED_LANES_MAX: usize = 125_000;
 
-/// Cluster time between passes, in ms. Short compared to a retry interval, yet a long pause does
-/// not keep the thread reading.
+/// Cluster time in ms between passes of the sweep that looks for due items while the main scan is
+/// stalled. Short compared to a retry interval, but long enough that the thread does not read
+/// constantly during a long delivery pause.
 const SWEEP_PASS_INTERVAL_MS: u64 = 5_000;
 
 /// Limits on the number of waiting items cached in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// Items of one lane.
+pub struct CacheLimits {
+    /// Maximum cached items per lane (one tenant's mail of one class for one destination).
     pub per_lane: usize,
-    /// Items of a shard.
+    /// Maximum cached items per shard.
     pub per_shard: usize,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            per_lane: HEADS_PER_LANE_MAX,
-            per_shard: HEADS_PER_SHARD_MAX,
+impl Default for CacheLimits {
+    fn default() -> CacheLimits {
+        CacheLimits {
+            per_lane: CACHED_ITEMS_PER_LANE_MAX,
+            per_shard: CACHED_ITEMS_PER_SHARD_MAX,
         }
     }
 }
 
-/// The remaining capacity of a consumer (a connected lease session).
+/// How many more items and bytes a connected delivery node can accept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Credit {
-    /// Items.
+    /// Number of further items that the delivery node can accept.
     pub items: usize,
     /// Body bytes. The last item may exceed this, so that a body larger than the whole credit can
     /// still be sent.
@@ -122,15 +127,16 @@ pub struct Credit {
 
 /// An item whose lease grant is proposed but not yet applied.
 #[derive(Debug)]
-struct Picked {
+struct PendingGrant {
     session: LeaseSessionId,
-    /// The lane and entry to restore if the grant fails. `None` if the item is no longer waiting,
-    /// or never was (a reservation).
-    restore: Option<(LaneKey, Head)>,
-    /// Whether this is an express grant, whose Append may turn out to be a duplicate.
-    reserved: bool,
+    /// The lane and cached item to put back if the lease grant fails. `None` if the item is no
+    /// longer waiting, or never was because it is leased within its Append.
+    restore: Option<(LaneKey, CachedItem)>,
+    /// Whether the lease is granted within the message's Append, which may turn out to be a
+    /// duplicate.
+    is_express: bool,
     /// If set, there is no grant and the item is postponed until this time.
-    until: Option<Timestamp>,
+    postponed_until: Option<Timestamp>,
 }
 
 /// Decides which waiting items of one shard are leased to which delivery node.
@@ -139,10 +145,10 @@ pub struct Scheduler {
     now: Timestamp,
     lanes: Lanes,
     consumers: BTreeMap<LeaseSessionId, Consumer>,
-    picked: BTreeMap<ItemId, Picked>,
-    /// When each destination stops being busy for a consumer.
-    busy: BTreeSet<(Timestamp, LeaseSessionId, Destination)>,
-    /// When a lane stops being parked for a consumer.
+    picked: BTreeMap<ItemId, PendingGrant>,
+    /// Destinations that a delivery node has paused as busy, ordered by the end of the pause.
+    set_busy: BTreeSet<(Timestamp, LeaseSessionId, Destination)>,
+    /// Lanes that a delivery node has parked (paused), ordered by the end of the pause.
     parks: BTreeSet<(Timestamp, LeaseSessionId, LaneKey)>,
     /// Postponed items by end time. Each is also in `picked`.
     postponed: BTreeSet<(Timestamp, ItemId)>,
@@ -168,40 +174,43 @@ impl Scheduler {
         }
     }
 
-    /// Handles a closed stream. The session keeps its leases, and its lanes are unparked.
+    /// Handles a delivery node's closed lease stream. The session keeps its leases, and the lanes
+    /// that it had paused are resumed.
     pub fn disconnect(&mut self, session: LeaseSessionId) {
-        self.end_parks(session);
+        self.unpark_all(session);
         if let Some(consumer) = self.consumers.get_mut(&session) {
             consumer.disconnect();
         }
     }
 
-    /// Sets the maximum unsettled items a consumer wants per lane of a destination. Defaults to
-    /// [`WINDOW_ITEMS`].
-    pub fn window(&mut self, session: LeaseSessionId, destination: &Destination, items: u32) {
+    /// Sets how many unsettled items a delivery node wants at most for each tenant and class of a
+    /// destination. Defaults to [`WINDOW_ITEMS`].
+    pub fn set_window(&mut self, session: LeaseSessionId, destination: &Destination, items: u32) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
             consumer.set_window(destination, items);
             offer_destination(&self.lanes, consumer, destination);
         }
     }
 
-    /// Stops leasing a destination's items to a consumer before `until`.
+    /// Stops leasing a destination's items to a delivery node's session before `until`.
     pub fn busy(&mut self, session: LeaseSessionId, destination: &Destination, until: Timestamp) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
         if let Some(before) = consumer.set_busy(destination, until) {
-            self.busy.remove(&(before, session, destination.clone()));
+            self.set_busy
+                .remove(&(before, session, destination.clone()));
         }
         if consumer.is_busy(destination) {
-            self.busy.insert((until, session, destination.clone()));
+            self.set_busy.insert((until, session, destination.clone()));
         }
         self.advance(self.now);
     }
 
-    /// Picks items for a consumer up to its credit, in O(picked). `size` returns the bytes an item
-    /// charges to the credit. Each item is reserved for the consumer until
-    /// [`crate::Effect::Granted`], [`crate::Effect::GrantSkipped`] or [`Scheduler::unpick`].
+    /// Picks waiting items to lease to a delivery node's session, up to its remaining capacity
+    /// `credit`, in O(picked). `size` returns the bytes that an item charges to the credit. Each
+    /// item is reserved for the session until [`crate::Effect::Granted`],
+    /// [`crate::Effect::GrantSkipped`] or [`Scheduler::unpick`].
     pub fn pick(
         &mut self,
         now: Timestamp,
@@ -214,19 +223,19 @@ impl Scheduler {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return found;
         };
-        for lane in consumer.take_fitting(credit.bytes) {
+        for lane in consumer.take_unblocked_lanes(credit.bytes) {
             offer_lane(&self.lanes, consumer, &lane);
         }
         while credit.items > 0 && credit.bytes > 0 {
-            // A blocked lane leaves the ring and its tenant keeps the turn. Whatever unblocks the
-            // lane offers it again.
+            // A blocked lane is dropped from the round-robin ring and its tenant keeps the turn.
+            // The event that unblocks the lane adds it again.
             let Some(id) = consumer.ring.pop() else {
                 break;
             };
             let Some(lane) = self.lanes.get(id) else {
                 continue;
             };
-            match consumer.room(&lane.key, credit.bytes) {
+            match consumer.lane_capacity(&lane.key, credit.bytes) {
                 LaneCapacity::Open => {}
                 LaneCapacity::Closed => continue,
                 LaneCapacity::NoByteCredit => {
@@ -241,17 +250,17 @@ impl Scheduler {
             if let Some(lane) = self.lanes.get(id) {
                 consumer.offer(id, lane);
             }
-            consumer.ring.served(tenant);
+            consumer.ring.mark_served(tenant);
             let size_bytes = size(head.item);
             consumer.add_unsettled(key.clone(), head.item, size_bytes);
             credit.items -= 1;
             credit.bytes = credit.bytes.saturating_sub(size_bytes);
             found.push(head.item);
-            let picked = Picked {
+            let picked = PendingGrant {
                 session,
                 restore: Some((key, head)),
-                reserved: false,
-                until: None,
+                is_express: false,
+                postponed_until: None,
             };
             self.picked.insert(head.item, picked);
         }
@@ -266,12 +275,12 @@ impl Scheduler {
         }
     }
 
-    /// Whether a new item can be leased to this consumer within its Append. Its lane must have no
-    /// backlog, be neither busy nor parked, have an open window, and leave enough of the bytes in
-    /// `left` for others.
+    /// Returns whether a new item can be leased to this session within its Append. The item's lane
+    /// (its tenant, class and destination) must have no backlog, not be paused, be below its limit
+    /// of unsettled items, and leave enough of the bytes in `left` for other lanes.
     ///
-    /// The item overtakes other lanes of its destination only with spare credit: a default window
-    /// must remain for each waiting lane.
+    /// The item overtakes other lanes of its destination only if there is spare capacity: the
+    /// default number of unsettled items must remain for each waiting lane.
     pub fn can_grant_on_append(
         &mut self,
         session: LeaseSessionId,
@@ -282,7 +291,7 @@ impl Scheduler {
         self.advance(now);
         let open = |consumer: &Consumer| {
             let ample = left.items > consumer.ring.len() * WINDOW_ITEMS as usize;
-            consumer.room(lane, left.bytes) == LaneCapacity::Open
+            consumer.lane_capacity(lane, left.bytes) == LaneCapacity::Open
                 && (ample || !self.has_due(&lane.destination))
         };
         let read = self
@@ -294,8 +303,8 @@ impl Scheduler {
             && !self.survey.may_find(lane)
     }
 
-    /// Reserves credit for an express grant proposed inside an Append. `size_bytes` is the number
-    /// of bytes charged.
+    /// Reserves a delivery node's capacity for a lease that is granted within an Append.
+    /// `size_bytes` is the number of bytes charged.
     pub fn reserve(
         &mut self,
         session: LeaseSessionId,
@@ -307,11 +316,11 @@ impl Scheduler {
             return;
         };
         consumer.add_unsettled(lane, item, size_bytes);
-        let picked = Picked {
+        let picked = PendingGrant {
             session,
             restore: None,
-            reserved: true,
-            until: None,
+            is_express: true,
+            postponed_until: None,
         };
         self.picked.insert(item, picked);
     }
@@ -335,7 +344,7 @@ impl Scheduler {
             // Only a pick or an effect frees memory, so no timer is needed.
             _ => Timestamp(u64::MAX),
         };
-        let busy = self.busy.first().map(|(until, ..)| *until);
+        let busy = self.set_busy.first().map(|(until, ..)| *until);
         let postponed = self.postponed.first().map(|(until, _)| *until);
         let parked = self.parks.first().map(|(until, ..)| *until);
         let (due, survey) = (self.lanes.next_due(), self.next_survey());
@@ -346,9 +355,9 @@ impl Scheduler {
             .min()
     }
 
-    /// Items in memory, for metrics.
-    pub fn heads(&self) -> usize {
-        self.lanes.heads()
+    /// Returns the number of waiting items cached in memory, for metrics.
+    pub fn cached_item_count(&self) -> usize {
+        self.lanes.cached_items()
     }
 
     /// Advances the clock: due items become ready and pauses end. Every method that takes the time
@@ -359,12 +368,12 @@ impl Scheduler {
             self.offer(id);
         }
         self.end_postponed();
-        self.end_timed_parks();
-        while let Some((until, ..)) = self.busy.first() {
+        self.unpark_expired();
+        while let Some((until, ..)) = self.set_busy.first() {
             if *until > self.now {
                 break;
             }
-            let Some((_, session, destination)) = self.busy.pop_first() else {
+            let Some((_, session, destination)) = self.set_busy.pop_first() else {
                 break;
             };
             let Some(consumer) = self.consumers.get_mut(&session) else {
@@ -376,26 +385,26 @@ impl Scheduler {
     }
 
     /// Adds a waiting item, from an effect or a returned pick.
-    fn insert(&mut self, lane: &LaneKey, head: Head) {
+    fn insert(&mut self, lane: &LaneKey, head: CachedItem) {
         self.lanes.remove(head.item);
         let Some(cursor) = &self.cursor else { return };
         if head.key(lane) < *cursor {
             return self.cache_row(lane, head);
         }
         // The scan will reach this row eventually, but another tenant's backlog may stall it for
-        // long, so try the reserve.
-        if let Inserted::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
+        // long, so try the per-tenant reserve cache.
+        if let InsertOutcome::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
             self.offer(id);
         }
     }
 
     /// Caches a row of `due` below the cursor, if there is room.
-    fn cache_row(&mut self, lane: &LaneKey, head: Head) {
+    fn cache_row(&mut self, lane: &LaneKey, head: CachedItem) {
         match self.lanes.insert(lane, head) {
-            Inserted::Ready(id) => self.offer(id),
-            Inserted::Kept => {}
+            InsertOutcome::Ready(id) => self.offer(id),
+            InsertOutcome::Kept => {}
             // No lane tracks this row, so rewind the cursor to reread it when there is room.
-            Inserted::NoRoom => {
+            InsertOutcome::NoRoom => {
                 self.stalled_on = Some(head.due);
                 self.cursor = self.cursor.take().map(|cursor| cursor.min(head.key(lane)));
             }
@@ -423,7 +432,7 @@ impl Scheduler {
                 priority,
                 due,
             } => {
-                let head = Head {
+                let head = CachedItem {
                     rank: priority.saturating_neg(),
                     due: *due,
                     item: *item,
@@ -443,9 +452,9 @@ impl Scheduler {
                 session,
                 lane,
                 ..
-            } => self.granted(*item, *session, lane),
-            Effect::GrantSkipped { item, session } => self.skipped(*item, *session),
-            Effect::LeaseEnded { item, session } => self.settled(*session, *item),
+            } => self.on_granted(*item, *session, lane),
+            Effect::GrantSkipped { item, session } => self.on_grant_skipped(*item, *session),
+            Effect::LeaseEnded { item, session } => self.on_lease_ended(*session, *item),
             Effect::SessionOpened { session, kept, .. } => {
                 let consumer = self.consumers.entry(*session).or_default();
                 for kept in kept {
@@ -455,7 +464,7 @@ impl Scheduler {
             Effect::SessionEnded { session, .. } => {
                 self.disconnect(*session);
                 self.consumers.remove(session);
-                self.busy.retain(|(_, busy, _)| busy != session);
+                self.set_busy.retain(|(_, busy, _)| busy != session);
             }
             Effect::AlreadyQueued { message }
             | Effect::Conflict { message }
@@ -466,7 +475,7 @@ impl Scheduler {
         }
     }
 
-    fn granted(&mut self, item: ItemId, session: LeaseSessionId, lane: &LaneKey) {
+    fn on_granted(&mut self, item: ItemId, session: LeaseSessionId, lane: &LaneKey) {
         match self.picked.get(&item) {
             Some(picked) if picked.session == session => {
                 self.picked.remove(&item);
@@ -480,8 +489,9 @@ impl Scheduler {
         }
     }
 
-    /// Where the item still waits, [`Effect::Waiting`] comes after this.
-    fn skipped(&mut self, item: ItemId, session: LeaseSessionId) {
+    /// Handles a skipped lease grant by forgetting the pick. If the item is still waiting, a
+    /// following [`Effect::Waiting`] adds it again.
+    fn on_grant_skipped(&mut self, item: ItemId, session: LeaseSessionId) {
         if self
             .picked
             .get(&item)
@@ -491,7 +501,7 @@ impl Scheduler {
         }
     }
 
-    fn settled(&mut self, session: LeaseSessionId, item: ItemId) {
+    fn on_lease_ended(&mut self, session: LeaseSessionId, item: ItemId) {
         if let Some(consumer) = self.consumers.get_mut(&session)
             && let Some(lane) = consumer.remove_unsettled(item)
         {
@@ -504,14 +514,14 @@ impl Scheduler {
         }
     }
 
-    fn forget_pick(&mut self, item: ItemId) -> Option<Picked> {
+    fn forget_pick(&mut self, item: ItemId) -> Option<PendingGrant> {
         let picked = self.picked.remove(&item)?;
-        self.settled(picked.session, item);
+        self.on_lease_ended(picked.session, item);
         Some(picked)
     }
 
-    /// Releases the express reservations of an Append that did not create its message. An earlier,
-    /// abandoned Append may have queued its items in the meantime.
+    /// Releases the capacity reserved for the leases of an Append that did not create its message.
+    /// An earlier, abandoned Append may have queued the items in the meantime.
     fn unreserve(&mut self, message: Ulid) {
         let all = ItemId { message, number: 0 }..=ItemId {
             message,
@@ -520,7 +530,7 @@ impl Scheduler {
         let reserved: Vec<ItemId> = self
             .picked
             .range(all)
-            .filter(|(_, picked)| picked.reserved)
+            .filter(|(_, picked)| picked.is_express)
             .map(|(item, _)| *item)
             .collect();
         for item in reserved {
@@ -533,7 +543,7 @@ impl Scheduler {
 impl Scheduler {
     /// Creates a new leader's scheduler with the existing lease sessions and their leases, but no
     /// waiting items. `rows` must reflect exactly the effects that the scheduler will not observe.
-    pub fn start(rows: &mut impl Rows, limits: Limits) -> Scheduler {
+    pub fn start(rows: &mut impl Rows, limits: CacheLimits) -> Scheduler {
         let mut scheduler = Scheduler {
             now: rows.shard().time,
             ..Scheduler::default()
@@ -616,24 +626,24 @@ impl Scheduler {
         let room = match self.stalled_on {
             None => true,
             Some(due) => {
-                self.lanes.has_room_again()
-                    || (due <= self.now && !self.lanes.no_room_for_lane(due))
+                self.lanes.can_resume_scan()
+                    || (due <= self.now && !self.lanes.is_cache_full_for_new_lane(due))
             }
         };
         room && self
             .cursor
             .as_ref()
-            .is_none_or(|cursor| cursor.minute <= self.horizon())
+            .is_none_or(|cursor| cursor.minute <= self.read_ahead_minute())
     }
 
     /// Returns the last minute within the read-ahead range.
-    fn horizon(&self) -> u64 {
+    fn read_ahead_minute(&self) -> u64 {
         self.now.plus(READ_AHEAD_MS).0 / 60_000
     }
 
-    /// Reads one page at the cursor.
+    /// Reads one page of the `due` index at the cursor and caches its items.
     fn scan(&mut self, rows: &mut impl Rows, budget: &mut usize) {
-        let horizon = self.horizon();
+        let horizon = self.read_ahead_minute();
         let end = minute_start(horizon.saturating_add(1));
         let page = rows.due().range(self.cursor.as_ref(), PAGE_ROWS);
         *budget = budget.saturating_sub(page.len() + 1);
@@ -657,7 +667,7 @@ impl Scheduler {
                 while page.next_if(beside).is_some() {}
                 continue;
             }
-            self.cache_row(&lane, Head::from_key(&key));
+            self.cache_row(&lane, CachedItem::from_key(&key));
             if self.stalled_on.is_some() {
                 return;
             }
@@ -667,13 +677,14 @@ impl Scheduler {
         }
     }
 
-    /// If the row's lane has no room, skips the rest of its group's minute with one seek and leaves
-    /// that range to the lane and the survey. Returns whether it skipped.
+    /// If the row's lane has no room in memory, skips the remaining rows of its destination and
+    /// class in that minute with one seek. The range is recorded for the lane's refill and for the
+    /// survey, which looks for other tenants' rows in it. Returns whether it skipped.
     fn skip_group_minute(&mut self, lane: &LaneKey, key: &DueKey) -> bool {
         let Some((id, _)) = self.lanes.find(lane) else {
             return false;
         };
-        if !self.lanes.is_full(id) && !self.lanes.no_room(key.due) {
+        if !self.lanes.is_full(id) && !self.lanes.is_cache_full(key.due) {
             return false;
         }
         let (group, from) = (LaneGroup::from_lane(lane), Position::from_key(key));
@@ -690,11 +701,12 @@ impl Scheduler {
 
     /// Whether the item is already cached or picked, so its row can be ignored.
     fn is_tracked(&self, item: &ItemId) -> bool {
-        self.lanes.holds(item) || self.picked.contains_key(item)
+        self.lanes.is_cached(item) || self.picked.contains_key(item)
     }
 
-    /// Refills a lane from its span until it is full. Other lanes of the group whose spans start
-    /// along the way are filled in the same pass, so tenants with interleaved rows share one read.
+    /// Refills a lane's in-memory cache from the range of rows that it left on disk (its span),
+    /// until the lane is full. Other tenants' lanes of the same destination and class whose spans
+    /// start along the way are filled in the same pass, so interleaved rows are read once.
     fn refill_lane(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
         let Some((lane, span)) = self
             .lanes
@@ -704,8 +716,8 @@ impl Scheduler {
             return;
         };
         let group = LaneGroup::from_lane(lane);
-        // By the scheduler's invariant, unknown rows then belong to this lane and need no tenant
-        // lookup.
+        // If no other lane has rows in this range, the scheduler's invariant implies that every
+        // uncached row belongs to this lane, so no tenant lookup is needed.
         let alone = !self.survey.may_find(lane) && self.lanes.has_at_most_one_span(&group);
         let only = alone.then(|| lane.clone());
         // The lanes being refilled, with the ends of the spans taken from them.
@@ -716,9 +728,9 @@ impl Scheduler {
         let rest = loop {
             let before = reader.position();
             let key = match reader.step(rows, self.cursor.as_ref(), budget) {
-                Step::Row(key) => key,
-                Step::Stop(rest) => break Some(rest),
-                Step::End => break None,
+                SpanStep::Row(key) => key,
+                SpanStep::Stop(rest) => break Some(rest),
+                SpanStep::End => break None,
             };
             let from = Position::from_key(&key);
             self.lanes.take_spans(&group, before..=from, &mut span_ends);
@@ -732,8 +744,8 @@ impl Scheduler {
                 continue;
             };
             let ripe = key.due <= self.now && !self.lanes.is_ready(refilled);
-            if !self.lanes.no_room(key.due) && (ripe || !self.lanes.is_full(refilled)) {
-                self.cache_row(&lane, Head::from_key(&key));
+            if !self.lanes.is_cache_full(key.due) && (ripe || !self.lanes.is_full(refilled)) {
+                self.cache_row(&lane, CachedItem::from_key(&key));
                 continue;
             }
             span_ends.remove(&refilled);
@@ -756,8 +768,8 @@ impl Scheduler {
 /// Items postponed in memory although their rows are due, and the pauses that an admin `retry`
 /// ends.
 ///
-/// A row's due time is never after its message's expiry (`requeue_or_apply_mark`), so only the
-/// leader knows when overdue mail is next attempted. A new leader attempts it immediately.
+/// A row's due time is never after its message's expiry (`requeue_or_apply_pending_action`), so
+/// only the leader knows when overdue mail is next attempted. A new leader attempts it immediately.
 impl Scheduler {
     /// Postpones a currently leased item until `until`, effective once it is waiting again. Returns
     /// `false` if too many items are postponed.
@@ -768,11 +780,11 @@ impl Scheduler {
         if self.postponed.len() >= POSTPONED_MAX {
             return false;
         }
-        let picked = Picked {
+        let picked = PendingGrant {
             session: NO_SESSION,
             restore: None,
-            reserved: false,
-            until: Some(until),
+            is_express: false,
+            postponed_until: Some(until),
         };
         self.picked.insert(item, picked);
         self.postponed.insert((until, item));
@@ -781,7 +793,10 @@ impl Scheduler {
 
     /// Cancels an item's postponement.
     pub fn cancel_postponement(&mut self, item: ItemId) {
-        let until = self.picked.get(&item).and_then(|picked| picked.until);
+        let until = self
+            .picked
+            .get(&item)
+            .and_then(|picked| picked.postponed_until);
         if let Some(until) = until {
             self.postponed.remove(&(until, item));
             self.unpick(item);
@@ -799,15 +814,16 @@ impl Scheduler {
         }
     }
 
-    /// Clears a destination's busy state and parked lanes for all consumers. A consumer that still
-    /// needs the pause requests it again.
+    /// Ends all delivery nodes' pauses for a destination and its lanes. A node that still needs the
+    /// pause requests it again.
     pub fn end_busy(&mut self, destination: &Destination) {
-        self.end_parks_of(destination);
+        self.unpark_destination(destination);
         for (session, consumer) in &mut self.consumers {
             let Some(until) = consumer.busy_until(destination) else {
                 continue;
             };
-            self.busy.remove(&(until, *session, destination.clone()));
+            self.set_busy
+                .remove(&(until, *session, destination.clone()));
             consumer.end_busy(destination);
             offer_destination(&self.lanes, consumer, destination);
         }
@@ -820,27 +836,28 @@ impl Scheduler {
         }
     }
 
-    /// Sets the human-readable reason why a destination is busy for a consumer.
+    /// Sets the human-readable reason why a delivery node has paused a destination as busy.
     pub fn set_busy_reason(
         &mut self,
         session: LeaseSessionId,
         destination: &Destination,
-        why: &str,
+        reason: &str,
     ) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
-            consumer.set_busy_reason(destination, why);
+            consumer.set_busy_reason(destination, reason);
         }
     }
 
-    /// If the destination is busy for every connected consumer, returns the earliest end time and
-    /// its reason.
+    /// If every connected delivery node has paused the destination as busy, returns the earliest
+    /// end time and its reason.
     pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
         let pauses: Option<Vec<_>> = connected.map(|c| c.pause(destination)).collect();
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
-    /// Whether every connected consumer recently failed to reach the destination's hosts.
+    /// Returns whether every connected delivery node recently failed to reach the destination's
+    /// hosts.
     pub fn is_unreached_by_all(&self, destination: &Destination) -> bool {
         let mut connected = self
             .consumers
@@ -851,35 +868,35 @@ impl Scheduler {
     }
 }
 
-/// Parked lanes. A consumer that holds enough of a tenant's mail for a destination gets no more of
-/// it for a while.
+/// Parked (paused) lanes. A delivery node that holds enough of a tenant's mail for a destination
+/// gets no more of it for a while.
 ///
-/// A park belongs to the consumer and refers to the lane by key, so it persists while the lane is
-/// empty. It implies nothing about the destination's hosts.
+/// The pause belongs to the node's session and refers to the lane by key, so it persists while the
+/// lane is empty. It implies nothing about the destination's hosts.
 impl Scheduler {
-    /// Stops leasing a lane's items to a consumer before `until`. A past time unparks the lane.
-    /// `why` is a human-readable reason.
+    /// Stops leasing a lane's items (one tenant's mail of one class for one destination) to a
+    /// session before `until`. A past time resumes the lane. `reason` is a human-readable reason.
     pub fn park(
         &mut self,
         session: LeaseSessionId,
         lane: &LaneKey,
         until: Timestamp,
-        why: Arc<str>,
+        reason: Arc<str>,
     ) {
         self.unpark(session, lane);
         if let Some(consumer) = self.consumers.get_mut(&session)
             && consumer.is_connected()
-            && consumer.parks.len() < PARKS_MAX
+            && consumer.parks.len() < PARKED_LANES_MAX
             && until > self.now
         {
             consumer
                 .parks
-                .insert(lane.clone(), Park { until, reason: why });
+                .insert(lane.clone(), LanePause { until, reason });
             self.parks.insert((until, session, lane.clone()));
         }
     }
 
-    /// Unparks a lane for a consumer.
+    /// Resumes leasing a paused lane's items to a delivery node's session.
     pub fn unpark(&mut self, session: LeaseSessionId, lane: &LaneKey) {
         if let Some(consumer) = self.consumers.get_mut(&session)
             && let Some((lane, park)) = consumer.parks.remove_entry(lane)
@@ -889,8 +906,8 @@ impl Scheduler {
         }
     }
 
-    /// Unparks all lanes for a consumer.
-    pub fn end_parks(&mut self, session: LeaseSessionId) {
+    /// Resumes all lanes that a delivery node's session has paused.
+    pub fn unpark_all(&mut self, session: LeaseSessionId) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
@@ -900,7 +917,7 @@ impl Scheduler {
         }
     }
 
-    /// If the lane is parked or its destination is busy for every connected consumer, returns the
+    /// If every connected delivery node has paused the lane or its destination, returns the
     /// earliest end time and its reason.
     pub fn lane_pause(&self, lane: &LaneKey) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
@@ -915,8 +932,8 @@ impl Scheduler {
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
-    /// Unparks all lanes of the destination for all consumers.
-    fn end_parks_of(&mut self, destination: &Destination) {
+    /// Resumes all paused lanes of the destination for all delivery nodes.
+    fn unpark_destination(&mut self, destination: &Destination) {
         let mut parked = Vec::new();
         for (session, consumer) in &self.consumers {
             let from = consumer.parks.range(first_lane_key(destination)..);
@@ -928,8 +945,8 @@ impl Scheduler {
         }
     }
 
-    /// Unparks lanes whose park has expired.
-    fn end_timed_parks(&mut self) {
+    /// Resumes the lanes whose pause has expired.
+    fn unpark_expired(&mut self) {
         while let Some((until, ..)) = self.parks.first()
             && *until <= self.now
             && let Some((_, session, lane)) = self.parks.pop_first()
@@ -939,14 +956,15 @@ impl Scheduler {
     }
 }
 
-/// While memory is full and the scan is stalled, the sweep repeatedly reads from the cursor to the
-/// present and offers due items to the reserve. This keeps one tenant's paused backlog from hiding
-/// other tenants' mail.
+/// While memory is full and the scan of the `due` index is stalled, the sweep repeatedly reads from
+/// the cursor to the present and adds due items to a small per-tenant reserve cache. This keeps one
+/// tenant's paused backlog from hiding other tenants' mail.
 ///
-/// The sweep moves neither the cursor nor any span. Rows that the reserve rejects are left to the
-/// next pass or the scan.
+/// The sweep moves neither the cursor nor any lane's on-disk range. Rows that do not fit in the
+/// reserve are left to the next pass or the scan.
 impl Scheduler {
-    /// Returns when the next sweep step is due, or `None` if the scan is not stalled.
+    /// Returns when to next look for due items beyond the stalled scan cursor, or `None` if the
+    /// scan is not stalled.
     fn next_sweep(&self) -> Option<Timestamp> {
         let cursor = self.stalled_on.and(self.cursor.as_ref())?;
         let first_due = Timestamp(cursor.minute.saturating_mul(60_000));
@@ -957,7 +975,8 @@ impl Scheduler {
         self.next_sweep().is_some_and(|next| next <= self.now)
     }
 
-    /// Runs one sweep step, of the same size as a survey step.
+    /// Reads one page beyond the stalled scan cursor and adds its due items to the per-tenant
+    /// reserve cache.
     fn run_sweep(&mut self, rows: &mut impl Rows, budget: &mut usize) {
         let Some(cursor) = &self.cursor else { return };
         let (from, last_minute) = match self.sweep.pass.take() {
@@ -972,22 +991,24 @@ impl Scheduler {
                 continue;
             }
             let lane = lane_of(rows, key, budget);
-            if let Inserted::Ready(id) = self.lanes.insert_swept(&lane, Head::from_key(key)) {
+            if let InsertOutcome::Ready(id) =
+                self.lanes.insert_swept(&lane, CachedItem::from_key(key))
+            {
                 self.offer(id);
             }
         }
         let last = page.get(SURVEY_ROWS - 1);
         self.sweep.pass = last.map(|(key, _)| (next_key(key.clone()), last_minute));
         self.sweep.next = self.now.plus(match last {
-            Some(_) => SURVEY_EVERY_MS,
+            Some(_) => SURVEY_INTERVAL_MS,
             None => SWEEP_PASS_INTERVAL_MS,
         });
     }
 }
 
 impl Scheduler {
-    /// Returns when [`Scheduler::load`] should run the next survey step, even if no consumer has
-    /// credit. `None` if nothing is left to survey.
+    /// Returns when [`Scheduler::load`] should next read from the ranges that the scan skipped (the
+    /// survey), even if no delivery node has capacity. `None` if no such range is left.
     pub fn next_survey(&self) -> Option<Timestamp> {
         (!self.survey.spans.is_empty()).then_some(self.survey.next)
     }
@@ -996,9 +1017,10 @@ impl Scheduler {
         self.next_survey().is_some_and(|next| next <= self.now)
     }
 
-    /// Runs one survey step. Each row read ends up cached or within its lane's span.
+    /// Reads one batch of rows from the ranges that the scan skipped. Each row is either cached or
+    /// left in its lane's on-disk range.
     fn run_survey(&mut self, rows: &mut impl Rows, budget: &mut usize) {
-        self.survey.next = self.now.plus(SURVEY_EVERY_MS);
+        self.survey.next = self.now.plus(SURVEY_INTERVAL_MS);
         let mut left = SURVEY_ROWS;
         while left > 0
             && let Some((group, span)) = self.survey.take_next()
@@ -1006,14 +1028,14 @@ impl Scheduler {
             let mut reader = SpanReader::new(group.clone(), span);
             let rest = loop {
                 let key = match reader.step(rows, self.cursor.as_ref(), &mut left) {
-                    Step::Row(key) if self.is_tracked(&key.item) => continue,
-                    Step::Row(key) => key,
-                    Step::Stop(rest) => break Some(rest),
-                    Step::End => break None,
+                    SpanStep::Row(key) if self.is_tracked(&key.item) => continue,
+                    SpanStep::Row(key) => key,
+                    SpanStep::Stop(rest) => break Some(rest),
+                    SpanStep::End => break None,
                 };
                 let lane = lane_of(rows, &key, budget);
                 if !self.lanes.will_read(&lane, Position::from_key(&key)) {
-                    self.cache_row(&lane, Head::from_key(&key));
+                    self.cache_row(&lane, CachedItem::from_key(&key));
                 }
             };
             if let Some(from) = rest.filter(|from| *from <= span.through) {
@@ -1043,7 +1065,8 @@ impl ItemId {
     }
 }
 
-/// The sweep's progress.
+/// Progress of the sweep, which looks for due items beyond the cursor while the main scan is
+/// stalled.
 #[derive(Debug, Default)]
 struct Sweep {
     /// The current pass's resume position and last minute. Kept while the scan moves, since it may
@@ -1053,7 +1076,8 @@ struct Sweep {
     next: Timestamp,
 }
 
-/// Offers a lane to a consumer again, if it is open.
+/// Puts a lane back into a delivery node's round-robin ring, unless it is paused or at its limit of
+/// unsettled items.
 fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
     if let Some((id, lane)) = lanes.find(key)
         && consumer.is_open(key)
@@ -1062,7 +1086,8 @@ fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
     }
 }
 
-/// Offers all open lanes of a destination to a consumer again.
+/// Puts a destination's lanes back into a delivery node's round-robin ring, except those that are
+/// paused or at their limit of unsettled items.
 fn offer_destination(lanes: &Lanes, consumer: &mut Consumer, destination: &Destination) {
     for (id, lane) in lanes.of_destination(destination) {
         if consumer.is_open(&lane.key) {
@@ -1074,7 +1099,7 @@ fn offer_destination(lanes: &Lanes, consumer: &mut Consumer, destination: &Desti
 /// Looks up a row's lane. If the item or message is missing, the tenant is empty and the grant will
 /// detect it.
 fn lane_of(rows: &mut impl Rows, key: &DueKey, budget: &mut usize) -> LaneKey {
-    *budget = budget.saturating_sub(LOOKUP_ROWS);
+    *budget = budget.saturating_sub(TENANT_LOOKUP_COST_ROWS);
     let item = rows.items().get(&key.item);
     let both = item.zip(rows.messages().get(&key.item.message));
     let tenant = both.map(|(item, message)| item.tenant(&message).clone());

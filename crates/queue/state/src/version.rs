@@ -1,36 +1,38 @@
-//! Versions of the state machine: what makes it safe to run two programs in one group.
+//! State machine versions, which make it safe to run different releases in one Raft group.
 //!
-//! Replicas compute their rows from the same entries, so two programs that read an entry
-//! differently drift apart without anybody noticing (databend#19794). Hence: a program knows all
-//! behaviours up to [`NEWEST`], the rows say which one is in force, and an entry
-//! ([`Command::SetVersion`]) raises it, at one index for all replicas. The leader proposes that
-//! only when the program of every member knows the version; a program that does not know a command,
-//! or a version, halts.
+//! Replicas compute their rows from the same entries, so two releases that interpret an entry
+//! differently would diverge silently (databend#19794). Each release therefore supports all
+//! behavior up to [`NEWEST`], and the rows record the active version. A [`Command::SetVersion`]
+//! entry raises it at the same index on all replicas. The leader proposes that only when every
+//! member supports the version. A replica that meets an unknown command or version halts.
 //!
-//! | version | since then |
-//! |---|---|
-//! | 1 | the beginning |
-//! | 2 | an OpenSession that comes after a later one of the same process, or of a later process of the same kernel, opens nothing; `SetVersion`, `VerifyDigest` |
-//! | 3 | the control group keeps documents: `PutConfig`, and `SetVersion`, `VerifyDigest` for that group too; `SetReplicationFactor` |
-//! | 4 | items of one message may have owners of their own and begin Held; the head of a body lies apart; what the sender wants to be told is kept, and one `Report` tells of all recipients; nodes have a machine |
-//! | 5 | each shard keeps a table of records: `Records` |
+//! - Version 1: the initial version.
+//! - Version 2: an OpenSession is ignored if it arrives after a later one from the same process, or
+//!   from a later process with the same boot ID. Adds `SetVersion` and `VerifyDigest`.
+//! - Version 3: the control group stores config documents. Adds `PutConfig` and
+//!   `SetReplicationFactor`, and `SetVersion` and `VerifyDigest` for the control group.
+//! - Version 4: items of one message may have their own owners and may start out held. The header
+//!   fields that the relay prepends are stored separately. DSN parameters are kept, and one DSN
+//!   covers all recipients. Nodes record their machine.
+//! - Version 5: each shard stores key-value records. Adds `Records`.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{Mutation, planted};
-use crate::{Command, ItemFacts, MessageFacts, ShardState};
+use crate::{Command, ItemEnvelope, MessageEnvelope, ShardState};
 
 /// The newest state machine version that this program supports.
 pub const NEWEST: u32 = 5;
 
 /// From this version, OpenSession requests are ordered. In earlier ones, each supersedes the
 /// sessions before it in the log.
-pub(crate) const OPENS_IN_ORDER: u32 = 2;
+pub(crate) const ORDERED_SESSION_OPENS: u32 = 2;
 
 /// From this version, the control group stores config documents.
-pub const DOCUMENTS: u32 = 3;
+pub const CONFIG_DOCUMENTS: u32 = 3;
 
-/// From this version, items have owners, DSNs are batched, and a body's head is stored separately.
-pub const GATHERED_REPORTS: u32 = 4;
+/// From this version, items can have their own owners, DSNs are batched, and the header fields that
+/// the relay prepends are stored separately from the body.
+pub const BATCHED_DSNS: u32 = 4;
 
 /// From this version, shards store keyed records.
 pub const RECORDS: u32 = 5;
@@ -47,7 +49,7 @@ impl Command {
         match self {
             Command::SetVersion { version } => (*version).max(2),
             Command::VerifyDigest { .. } => 2,
-            Command::Report(_) => GATHERED_REPORTS,
+            Command::Report(_) => BATCHED_DSNS,
             Command::Records(_) => RECORDS,
             Command::Append(append) => append.facts.min_version(),
             _ => 1,
@@ -55,13 +57,14 @@ impl Command {
     }
 }
 
-impl MessageFacts {
+impl MessageEnvelope {
     /// Returns the lowest state machine version that supports all fields in use.
     pub fn min_version(&self) -> u32 {
-        let more =
-            |item: &ItemFacts| item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty();
+        let more = |item: &ItemEnvelope| {
+            item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty()
+        };
         match self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
-            true => GATHERED_REPORTS,
+            true => BATCHED_DSNS,
             false => 1,
         }
     }
@@ -69,16 +72,17 @@ impl MessageFacts {
 
 impl ShardState {
     /// Returns the active state machine version.
-    pub fn version_in_force(&self) -> u32 {
+    pub fn active_version(&self) -> u32 {
         self.version.max(1)
     }
 }
 
 impl ControlState {
-    /// Removes from a node's row what the version in force does not store. The leader calls it
-    /// before it proposes the row, because older programs would store a different one.
-    pub fn fit_to_version(&self, row: &mut NodeRow) {
-        if self.version_in_force() < GATHERED_REPORTS && !planted(Mutation::MachineEarly) {
+    /// Clears the fields of a node's row that the active state machine version does not store. The
+    /// leader calls this before proposing the row, because older releases would store a different
+    /// one.
+    pub fn strip_unsupported_fields(&self, row: &mut NodeRow) {
+        if self.active_version() < BATCHED_DSNS && !planted(Mutation::MachineEarly) {
             row.machine = "".into();
         }
     }

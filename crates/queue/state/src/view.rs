@@ -6,7 +6,7 @@ use std::sync::Arc;
 use message::{Destination, Ulid};
 
 use crate::{
-    DestinationCounts, Finished, Item, ItemId, ItemState, Message, Recipient, RecipientId,
+    DedupeRecord, DestinationCounts, Item, ItemId, ItemState, Message, Recipient, RecipientId,
     RecipientResult, Rows, ShardState, Timestamp, Verdict,
 };
 
@@ -19,16 +19,16 @@ pub const LIST_ITEMS_MAX: usize = 1_000;
 /// Maximum recipients shown per listed item. `show` returns all.
 pub const LIST_RECIPIENTS_MAX: u32 = 10;
 
-/// Recipients that `show` returns of one message, over all its items.
+/// Maximum number of recipients that `show` returns for one message, across all its items.
 pub const SHOW_RECIPIENTS_MAX: usize = 10_000;
 
-/// Destinations in one page of a summary.
+/// Maximum number of destinations in one page of a summary.
 pub const SUMMARY_DESTINATIONS_MAX: usize = 1_000;
 
 /// Maximum lead of a message ID's timestamp, taken from an edge's clock, over cluster time, in ms.
-const IDS_AHEAD_MS: u64 = 600_000;
+const ID_CLOCK_SKEW_MAX_MS: u64 = 600_000;
 
-/// Rows of one read.
+/// Number of rows read from a table at a time.
 const PAGE_ROWS: usize = 256;
 
 /// A shard's totals and one page of per-destination counts.
@@ -38,7 +38,7 @@ pub struct Summary {
     pub shard: ShardState,
     /// A page of destinations, in order of their names.
     pub destinations: Vec<(Destination, DestinationCounts)>,
-    /// Where the next page begins; `None`: this was the last.
+    /// The first destination of the next page, or `None` if this is the last page.
     pub next: Option<Destination>,
 }
 
@@ -85,20 +85,20 @@ impl ItemState {
     }
 }
 
-/// What a listed item must match; `None` matches all.
+/// Criteria for listing queue items. A field that is `None` matches everything.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Filter {
-    /// This message only.
+    /// Only items of this message.
     pub message: Option<Ulid>,
     /// Exact return path, case-insensitive. `<>` matches the null path.
     pub sender: Option<String>,
     /// Exact address of an unfinished recipient, case-insensitive.
     pub recipient: Option<String>,
-    /// This destination.
+    /// Only items for this destination.
     pub destination: Option<Destination>,
-    /// This tenant.
+    /// Only items of this tenant.
     pub tenant: Option<String>,
-    /// This state.
+    /// Only items in this state.
     pub state: Option<StateName>,
     /// Only items whose message arrived at or before this time.
     pub arrived_until: Option<Timestamp>,
@@ -118,8 +118,8 @@ pub struct ListedItem {
     /// Addresses of the first [`LIST_RECIPIENTS_MAX`] unfinished recipients. A recipient matched by
     /// the filter comes first.
     pub recipients: Vec<Arc<str>>,
-    /// See [`deferral`].
-    pub deferral: Option<RecipientResult>,
+    /// The last deferral of a recipient that is still waiting. See [`last_deferral`].
+    pub last_deferral: Option<RecipientResult>,
     /// The delivery node that holds the lease, if any.
     pub node: Option<Arc<str>>,
 }
@@ -146,11 +146,12 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
     loop {
         // The page starts with the last scanned row, if that row still exists.
         let from = last.or(first);
-        let ids = page(rows, filter, from.as_ref());
+        let ids = item_id_page(rows, filter, from.as_ref());
         let whole = ids.len() == PAGE_ROWS;
         let seen = last;
         for id in ids.into_iter().filter(|id| Some(*id) != seen) {
-            let later = |until: Timestamp| id.message.timestamp_ms() > until.plus(IDS_AHEAD_MS).0;
+            let later =
+                |until: Timestamp| id.message.timestamp_ms() > until.plus(ID_CLOCK_SKEW_MAX_MS).0;
             if filter.message.is_some_and(|message| message != id.message)
                 || filter.arrived_until.is_some_and(later)
             {
@@ -162,7 +163,7 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
             }
             scanned += 1;
             last = Some(id);
-            list.items.extend(matching(rows, filter, id));
+            list.items.extend(list_item_if_matching(rows, filter, id));
         }
         if !whole {
             return list;
@@ -171,7 +172,7 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
 }
 
 /// Reads one page of item IDs. Held items are few and often queried, so they have their own table.
-fn page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<ItemId> {
+fn item_id_page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<ItemId> {
     match filter.state {
         Some(StateName::Held) => rows
             .held()
@@ -188,7 +189,7 @@ fn page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<Ite
     }
 }
 
-fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedItem> {
+fn list_item_if_matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedItem> {
     let item = rows.items().get(&id)?;
     let differs = filter.state.is_some_and(|state| state != item.state.name())
         || filter
@@ -219,7 +220,7 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedI
     } else {
         LIST_RECIPIENTS_MAX
     };
-    let open = open_recipients(rows, id, &item, shown as usize);
+    let open = unfinished_recipients(rows, id, &item, shown as usize);
     let mut recipients: Vec<Arc<str>> = open.iter().map(|row| row.address.clone()).collect();
     if filter.recipient.is_some() {
         let mut each = recipients.iter();
@@ -229,8 +230,8 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedI
     recipients.truncate(LIST_RECIPIENTS_MAX as usize);
     Some(ListedItem {
         id,
-        node: holder(rows, &item),
-        deferral: deferral(open.iter(), &item).cloned(),
+        node: lease_holder(rows, &item),
+        last_deferral: last_deferral(open.iter(), &item).cloned(),
         item,
         message,
         recipients,
@@ -238,7 +239,7 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedI
 }
 
 /// Returns the delivery node that holds an item's lease.
-pub fn holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
+pub fn lease_holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
     let ItemState::Leased { session, .. } = item.state else {
         return None;
     };
@@ -254,7 +255,7 @@ fn matches_ignore_case(wanted: &Option<String>, text: &str) -> bool {
     })
 }
 
-/// The first recipients of an item.
+/// Returns up to `limit` recipients of an item, in order.
 fn recipients(
     rows: &mut impl Rows,
     id: ItemId,
@@ -273,7 +274,7 @@ fn recipients(
 }
 
 /// Returns an item's first unfinished recipients or, for a settled item, those awaiting a DSN.
-fn open_recipients(
+fn unfinished_recipients(
     rows: &mut impl Rows,
     id: ItemId,
     item: &Item,
@@ -294,7 +295,7 @@ fn open_recipients(
 
 /// Returns the last deferral of a recipient that is still waiting. The item's own reason may belong
 /// to a recipient that failed permanently.
-pub fn deferral<'a>(
+pub fn last_deferral<'a>(
     recipients: impl Iterator<Item = &'a Arc<Recipient>>,
     item: &Item,
 ) -> Option<&'a RecipientResult> {
@@ -312,12 +313,12 @@ pub enum MessageDetails {
         message: Arc<Message>,
         /// The message's remaining items.
         items: Vec<(ItemId, Arc<Item>)>,
-        /// Their recipients with the last results, at most [`SHOW_RECIPIENTS_MAX`].
+        /// The items' recipients with their last results, at most [`SHOW_RECIPIENTS_MAX`].
         recipients: Vec<(RecipientId, Arc<Recipient>)>,
     },
     /// The message is finished, and its dedupe record still exists.
-    Finished(Arc<Finished>),
-    /// There is no such message, or no more.
+    Finished(Arc<DedupeRecord>),
+    /// The message never existed, or its dedupe record has expired.
     Unknown,
 }
 

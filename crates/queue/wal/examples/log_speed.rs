@@ -13,25 +13,25 @@ use queue::ClusterId;
 use wal::{Entry, EntryKind, Log, LogConfig, WriteTask};
 
 /// Entry data size in bytes: the standard 10 KiB benchmark message.
-const ENTRY: usize = 10 << 10;
-const SEGMENT: u64 = 64 << 20;
+const ENTRY_BYTES: usize = 10 << 10;
+const SEGMENT_BYTES: u64 = 64 << 20;
 /// Number of segments that the raw writer cycles through and the log keeps.
-const RING: u64 = 6;
+const SEGMENT_COUNT: u64 = 6;
 
 fn raw(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
     let zeros = vec![0; 1 << 20];
     let mut files = Vec::new();
-    for at in 0..RING {
+    for at in 0..SEGMENT_COUNT {
         let file = File::create(dir.join(format!("raw-{at}")))?;
-        (0..SEGMENT >> 20).try_for_each(|piece| file.write_all_at(&zeros, piece << 20))?;
+        (0..SEGMENT_BYTES >> 20).try_for_each(|piece| file.write_all_at(&zeros, piece << 20))?;
         file.sync_all()?;
         files.push(file);
     }
-    let bytes = vec![0x5a; batch * (ENTRY + 300)];
+    let bytes = vec![0x5a; batch * (ENTRY_BYTES + 300)];
     let (mut file, mut at, mut written) = (0, 0, 0_u64);
     let began = Instant::now();
     while began.elapsed() < run {
-        if at + bytes.len() as u64 > SEGMENT {
+        if at + bytes.len() as u64 > SEGMENT_BYTES {
             (file, at) = ((file + 1) % files.len(), 0);
         }
         files[file].write_all_at(&bytes, at)?;
@@ -40,7 +40,7 @@ fn raw(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
         written += bytes.len() as u64;
     }
     let rate = written as f64 / began.elapsed().as_secs_f64();
-    (0..RING).try_for_each(|at| fs::remove_file(dir.join(format!("raw-{at}"))))?;
+    (0..SEGMENT_COUNT).try_for_each(|at| fs::remove_file(dir.join(format!("raw-{at}"))))?;
     Ok(rate)
 }
 
@@ -48,7 +48,7 @@ fn log(dir: &Path, batch: usize, run: Duration) -> Result<f64, Box<dyn std::erro
     let dir = dir.join("log");
     let (mut writer, reader, _) = Log::open(&dir, LogConfig::new(ClusterId([1; 16]), 1))?;
     let segments = writer.segments();
-    let (context, data) = (Bytes::from(vec![1; 252]), Bytes::from(vec![2; ENTRY]));
+    let (context, data) = (Bytes::from(vec![1; 252]), Bytes::from(vec![2; ENTRY_BYTES]));
     let mut next = 1;
     let mut began = Instant::now();
     let mut written = 0_u64;
@@ -71,17 +71,22 @@ fn log(dir: &Path, batch: usize, run: Duration) -> Result<f64, Box<dyn std::erro
             reset: None,
             urgent: false,
         }])?;
-        written += (batch * (ENTRY + 300)) as u64;
+        written += (batch * (ENTRY_BYTES + 300)) as u64;
         // Simulate mail that is delivered within seconds: release all but the newest segments.
-        writer.set_group_state(1, (next - 1, 1));
+        writer.set_truncation_point(1, (next - 1, 1));
         let sealed = segments.list().len() as u64;
-        if sealed > RING {
+        if sealed > SEGMENT_COUNT {
             segments
                 .truncatable()
                 .iter()
                 .for_each(|segment| segments.release(*segment));
         }
-        if !warm && segments.list().first().is_some_and(|first| first.id > RING) {
+        if !warm
+            && segments
+                .list()
+                .first()
+                .is_some_and(|first| first.id > SEGMENT_COUNT)
+        {
             (warm, began, written) = (true, Instant::now(), 0);
         }
     }

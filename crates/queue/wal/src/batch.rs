@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use super::record::{
-    BLOCK, BatchEnd, END_PAYLOAD, END_RECORD, HARD_STATE_PAYLOAD, HEADER, Position, RecordHeader,
-    RecordType, STATE_PAYLOAD, SegmentHeader, encode_numbers,
+    BLOCK_BYTES, BatchEnd, END_PAYLOAD_BYTES, END_RECORD_BYTES, HARD_STATE_PAYLOAD_BYTES, Position,
+    RECORD_HEADER_BYTES, RecordHeader, RecordType, STATE_PAYLOAD_BYTES, SegmentHeader,
+    encode_numbers,
 };
 use super::{Entry, HardState, Location, RelocatedEntry};
 
-/// A buffer that becomes one `pwrite`.
+/// A batch of log records, buffered in memory and written with one `pwrite`.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     buffer: Vec<u8>,
@@ -17,19 +18,19 @@ pub(super) struct Batch {
     number: u64,
     /// Offset in the file of the buffer's first byte.
     start: u64,
-    /// Length of the segment header before the first record, 0 or a block.
-    add_segment_header: usize,
+    /// Length in bytes of the segment header that precedes the first record: 0 or one block.
+    segment_header_len: usize,
     records: u32,
     chain_crc: u32,
-    /// Highest index of each group in the batch.
-    pub last: BTreeMap<u32, u64>,
-    /// Truncations that become durable with the batch.
+    /// Highest entry index in the batch, by Raft group.
+    pub last_indexes: BTreeMap<u32, u64>,
+    /// The (index, term) up to which each Raft group's log is truncated once the batch is durable.
     pub truncated: BTreeMap<u32, (u64, u64)>,
-    /// Each group's state before the batch.
-    pub before: BTreeMap<u32, GroupState>,
+    /// Each Raft group's state before the batch was started.
+    pub previous_states: BTreeMap<u32, GroupState>,
 }
 
-/// The content of a group's STATE record.
+/// The content of a Raft group's STATE record: its hard state, last index and truncation point.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct GroupState {
     pub hard_state: HardState,
@@ -44,22 +45,22 @@ impl Batch {
         self.segment = segment;
         self.start = start;
         self.number = number;
-        self.add_segment_header = 0;
+        self.segment_header_len = 0;
         self.records = 0;
         self.chain_crc = 0;
-        self.last.clear();
+        self.last_indexes.clear();
         self.truncated.clear();
-        self.before.clear();
+        self.previous_states.clear();
     }
 
     /// Prepends the segment header. Call before adding any record.
-    pub fn lead(&mut self, header: &SegmentHeader) {
+    pub fn prepend_segment_header(&mut self, header: &SegmentHeader) {
         debug_assert!(
             self.buffer.is_empty(),
             "the segment header must precede all records"
         );
         self.buffer.extend_from_slice(&header.encode());
-        self.add_segment_header = self.buffer.len();
+        self.segment_header_len = self.buffer.len();
     }
 
     /// Whether the batch has no records.
@@ -70,11 +71,11 @@ impl Batch {
     /// Returns the batch's size in bytes after adding a record with `more` payload bytes and the
     /// end record.
     pub fn len_with(&self, more: usize) -> u64 {
-        (self.buffer.len() + HEADER + more + END_RECORD) as u64
+        (self.buffer.len() + RECORD_HEADER_BYTES + more + END_RECORD_BYTES) as u64
     }
 
-    /// Adds an entry.
-    pub fn entry(&mut self, group: u32, entry: &Entry) -> Location {
+    /// Adds a Raft entry of `group` and returns its location in the segment.
+    pub fn add_entry(&mut self, group: u32, entry: &Entry) -> Location {
         let offset = self.start + self.buffer.len() as u64;
         let context_len = entry.context.len() as u32;
         let data_len = entry.data.len() as u32;
@@ -91,7 +92,7 @@ impl Batch {
         self.push_header(&header);
         self.buffer.extend_from_slice(&entry.context);
         self.buffer.extend_from_slice(&entry.data);
-        let last = self.last.entry(group).or_default();
+        let last = self.last_indexes.entry(group).or_default();
         *last = (*last).max(entry.index);
         Location {
             segment: self.segment,
@@ -102,7 +103,7 @@ impl Batch {
     }
 
     /// Adds a relocated copy of a committed entry's data.
-    pub fn relocated(&mut self, group: u32, index: u64, data: &[u8]) -> Location {
+    pub fn add_relocated(&mut self, group: u32, index: u64, data: &[u8]) -> Location {
         let offset = self.start + self.buffer.len() as u64;
         let header = RecordHeader {
             index,
@@ -141,18 +142,19 @@ impl Batch {
         }
     }
 
-    /// Adds a hard state.
-    pub fn hard_state(&mut self, group: u32, state: HardState) {
-        let payload = encode_numbers::<HARD_STATE_PAYLOAD>(&[state.term, state.vote, state.commit]);
+    /// Adds a record with the Raft hard state (term, vote, commit index) of `group`.
+    pub fn add_hard_state(&mut self, group: u32, state: HardState) {
+        let payload =
+            encode_numbers::<HARD_STATE_PAYLOAD_BYTES>(&[state.term, state.vote, state.commit]);
         let header = self.header(RecordType::HardState, group);
         self.push(header, &payload);
     }
 
     /// Adds a STATE record with all of a group's state except its entries.
-    pub fn state(&mut self, group: u32, state: &GroupState) {
+    pub fn add_state(&mut self, group: u32, state: &GroupState) {
         let hard = state.hard_state;
         let payload =
-            encode_numbers::<STATE_PAYLOAD>(&[hard.term, hard.vote, hard.commit, state.last]);
+            encode_numbers::<STATE_PAYLOAD_BYTES>(&[hard.term, hard.vote, hard.commit, state.last]);
         let (index, term) = state.truncated;
         let header = RecordHeader {
             index,
@@ -163,8 +165,9 @@ impl Batch {
         self.truncated.insert(group, state.truncated);
     }
 
-    /// Adds a durability mark, which has no payload.
-    pub fn mark(&mut self) {
+    /// Adds a record without payload, written so that the batch's end record can show that earlier
+    /// batches are durable.
+    pub fn add_durable_mark(&mut self) {
         let header = self.header(RecordType::DurableMark, 0);
         self.push(header, &[]);
     }
@@ -174,14 +177,14 @@ impl Batch {
         let end = BatchEnd {
             batch: self.number,
             records: self.records,
-            bytes: (self.buffer.len() - self.add_segment_header) as u32,
+            bytes: (self.buffer.len() - self.segment_header_len) as u32,
             chain_crc: self.chain_crc,
             durable,
         };
         let header = self.header(RecordType::BatchEnd, 0);
         self.push(header, &end.encode());
         self.buffer
-            .resize(self.buffer.len().next_multiple_of(BLOCK as usize), 0);
+            .resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         (&self.buffer, self.start)
     }
 
@@ -213,9 +216,9 @@ impl Batch {
     fn push_header(&mut self, header: &RecordHeader) {
         let bytes = header.encode();
         self.records += 1;
-        self.chain_crc = crc32c::crc32c_append(self.chain_crc, &bytes[HEADER - 4..]);
+        self.chain_crc = crc32c::crc32c_append(self.chain_crc, &bytes[RECORD_HEADER_BYTES - 4..]);
         self.buffer.extend_from_slice(&bytes);
     }
 }
 
-const _: () = assert!(END_RECORD == HEADER + END_PAYLOAD);
+const _: () = assert!(END_RECORD_BYTES == RECORD_HEADER_BYTES + END_PAYLOAD_BYTES);

@@ -12,8 +12,10 @@ use std::sync::Arc;
 
 use super::batch::Batch;
 use super::error::is_unreadable;
-use super::place::WritePriority;
-use super::record::{BLOCK, DecodedHeader, SegmentHeader, collected_id, collected_name};
+use super::placement::WritePriority;
+use super::record::{
+    BLOCK_BYTES, DecodedHeader, SegmentHeader, parse_gc_segment_name, segment_file_name,
+};
 use super::segments::{Segment, SegmentTable};
 use super::spare::is_no_space;
 use super::{Disk, DiskFile, Location, LogConfig, RelocatedEntry, Segments};
@@ -22,7 +24,8 @@ use super::{Disk, DiskFile, Location, LogConfig, RelocatedEntry, Segments};
 /// Below 2^32 because a record stores the low 32 bits of its segment ID.
 const FIRST_COLLECTED_ID: u64 = 1 << 31;
 
-/// First pin ID for copies, above those used for snapshots and repairs.
+/// First ID for the pins that keep the garbage collector's new segments from being released. Higher
+/// than the pin IDs used for snapshots and repairs.
 const FIRST_PIN: u64 = 3 << 61;
 
 /// Writes the garbage collector's segments, with one open segment per generation. Owned by one
@@ -37,22 +40,22 @@ pub struct CollectedWriter {
     next_pin: u64,
 }
 
-/// The segment currently being written for a generation.
+/// The segment that the garbage collector is currently writing for one generation.
 #[derive(Debug)]
 struct OpenSegment {
     id: u64,
     file: Arc<dyn DiskFile>,
-    /// Offset of the next batch; 0: the header is yet to be written.
+    /// File offset of the next batch, or 0 if the segment header has not been written yet.
     tail: u64,
 }
 
-/// Durable copies of bodies. Their segments would look empty, so they are pinned until the durable
-/// state references them.
+/// Durable copies of message bodies made by the garbage collector. Their segments are pinned
+/// against release until the durable state references the copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Copies {
+pub struct CopiedBodies {
     /// Location of each copy, in input order. Shorter than the input if space ran out.
     pub locations: Vec<Location>,
-    /// The pin on their segments, to pass to [`Segments::unpin`].
+    /// ID of the pin on the segments that hold the copies. Pass it to [`Segments::unpin`].
     pub pin: u64,
 }
 
@@ -72,10 +75,14 @@ impl CollectedWriter {
     ///
     /// # Errors
     /// Fails on a disk error, after which the replica node must stop permanently.
-    pub fn write(&mut self, generation: u32, bodies: &[RelocatedEntry]) -> io::Result<Copies> {
+    pub fn write(
+        &mut self,
+        generation: u32,
+        bodies: &[RelocatedEntry],
+    ) -> io::Result<CopiedBodies> {
         let pin = self.next_pin;
         self.next_pin += 1;
-        let mut copies = Copies {
+        let mut copies = CopiedBodies {
             locations: Vec::with_capacity(bodies.len()),
             pin,
         };
@@ -96,7 +103,7 @@ impl CollectedWriter {
     }
 
     /// Returns the free bytes in a generation's open segment.
-    pub fn room(&self, generation: u32) -> u64 {
+    pub fn free_bytes(&self, generation: u32) -> u64 {
         let capacity = self.segments.0.capacity;
         self.open
             .get(&generation)
@@ -104,7 +111,7 @@ impl CollectedWriter {
     }
 
     fn fits(&self, generation: u32, payload: usize) -> bool {
-        let needed = self.batch.len_with(payload).next_multiple_of(BLOCK);
+        let needed = self.batch.len_with(payload).next_multiple_of(BLOCK_BYTES);
         let open = self.open.get(&generation);
         open.is_some_and(|open| open.tail + needed <= self.segments.0.capacity)
     }
@@ -136,7 +143,7 @@ impl CollectedWriter {
         };
         self.batch.begin(open.id, open.tail, self.next_batch);
         if open.tail == 0 {
-            self.batch.lead(&SegmentHeader {
+            self.batch.prepend_segment_header(&SegmentHeader {
                 segment: open.id,
                 generation,
                 created_ms: util::clock::unix_ms(),
@@ -157,7 +164,7 @@ impl CollectedWriter {
         table.last_collected = table.last_collected.max(FIRST_COLLECTED_ID) + 1;
         let id = table.last_collected;
         drop(table);
-        let to = shared.path(&collected_name(id, generation));
+        let to = shared.path(&segment_file_name(id, generation));
         if let Err(error) = shared.disk.rename(&shared.path(&spare.name), &to) {
             shared.lock().spares.ready.push(spare);
             return if is_no_space(&error) {
@@ -188,7 +195,7 @@ impl CollectedWriter {
         &mut self,
         generation: u32,
         buffered: &mut Vec<Location>,
-        copies: &mut Copies,
+        copies: &mut CopiedBodies,
     ) -> io::Result<()> {
         let Some(open) = self
             .open
@@ -232,14 +239,14 @@ pub(super) fn discover_segments(
     table: &mut SegmentTable,
 ) -> io::Result<()> {
     for name in disk.list(dir)? {
-        let Some((id, generation)) = collected_id(&name) else {
+        let Some((id, generation)) = parse_gc_segment_name(&name) else {
             continue;
         };
         let file = disk.open(&dir.join(&name))?;
-        // As with log segments, trust only what is on the device, not the page cache.
+        // Flush and drop the page cache, so that only data that reached the device is read.
         file.sync_data()?;
         file.drop_cache()?;
-        let mut block = vec![0; BLOCK as usize];
+        let mut block = vec![0; BLOCK_BYTES as usize];
         // Tolerate an unreadable header. References into the segment are verified on use.
         let read = match file.read_at(&mut block, 0) {
             Err(error) if is_unreadable(&error) => 0,

@@ -14,11 +14,11 @@ pub trait DiskFile: Debug + Send + Sync {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
     /// Reads at offset `at` until `into` is full or the file ends; returns how many bytes.
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize>;
-    /// fdatasync. After an error the content is unknown: never retry.
+    /// Calls `fdatasync`. After an error the file's content is unknown, so never retry.
     fn sync_data(&self) -> io::Result<()>;
     /// Reserves space up to `len` bytes and makes the file that long.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// The length in bytes.
+    /// Returns the file's length in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Drops cached pages, so that the next read comes from the device.
     fn drop_cache(&self) -> io::Result<()>;
@@ -26,7 +26,7 @@ pub trait DiskFile: Debug + Send + Sync {
 
 /// Files and directories. Changes of a directory are durable only after [`Disk::sync_dir`].
 pub trait Disk: Debug + Send + Sync {
-    /// Makes an empty file; an existing one is an error.
+    /// Creates an empty file. Fails if the file exists.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -40,11 +40,11 @@ pub trait Disk: Debug + Send + Sync {
     fn unlink(&self, path: &Path) -> io::Result<()>;
     /// Makes a directory and its parents, durably.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
-    /// fsync of a directory.
+    /// Calls `fsync` on a directory.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Names of the files in a directory.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// (free, total) bytes of the file system that holds `path`.
+    /// Returns the free and total bytes of the file system that holds `path`.
     fn space(&self, path: &Path) -> io::Result<(u64, u64)>;
 }
 

@@ -15,14 +15,14 @@ pub enum OpenError {
         dir: PathBuf,
         /// The failed operation.
         action: &'static str,
-        /// The file concerned.
+        /// Name of the file that the operation failed on.
         name: String,
         /// The underlying I/O error.
         source: io::Error,
     },
     /// Data that was acknowledged as durable is corrupt.
     #[error(
-        "log {}: {name} is damaged at offset {offset}: {what}. These bytes had been acknowledged, so this node must not \
+        "log {}: {name} is damaged at offset {offset}: {detail}. These bytes had been acknowledged, so this node must not \
          go on with what is left. Nothing was changed. Keep the directory for inspection, remove this node from the \
          cluster and add a new node id on an empty directory; the other replicas have the mail and keep serving. If this \
          was the only copy: postroad queue salvage",
@@ -31,21 +31,21 @@ pub enum OpenError {
     Corrupt {
         /// The log's directory.
         dir: PathBuf,
-        /// File of the segment.
+        /// Name of the segment file.
         name: String,
         /// Segment number.
         segment: u64,
         /// Offset of the first invalid byte.
         offset: u64,
-        /// What is wrong there, and how it is known that it was durable.
-        what: String,
+        /// Description of the corruption, with the evidence that the data had been durable.
+        detail: String,
     },
-    /// The segments belong to another store.
+    /// The segment files belong to another cluster or another incarnation of the node.
     #[error("log {}: {name} belongs to {found}, but this node is {expected}; check the data directory", dir.display())]
     Foreign {
         /// The log's directory.
         dir: PathBuf,
-        /// File of the segment.
+        /// Name of the segment file.
         name: String,
         /// Cluster and incarnation in the file.
         found: String,
@@ -57,11 +57,11 @@ pub enum OpenError {
     Version {
         /// The log's directory.
         dir: PathBuf,
-        /// File of the segment.
+        /// Name of the segment file.
         name: String,
-        /// Version in the file.
+        /// Format version found in the file.
         version: u32,
-        /// Highest version known.
+        /// Highest format version that this build can read.
         known: u32,
     },
 }
@@ -90,7 +90,7 @@ pub enum WriteError {
     /// space is available.
     #[error("the log has no room for {} of the tasks; it takes them when space returns", unwritten.len())]
     NoSpace {
-        /// Tasks that are durable.
+        /// The write tasks that completed and are durable.
         written: Vec<CompletedWrite>,
         /// Indices of the unwritten tasks in the slice passed to `write`.
         unwritten: Vec<usize>,
@@ -107,23 +107,23 @@ pub enum ReadError {
     /// The segment was recycled since the location was looked up: look it up again.
     #[error("segment {segment} was recycled")]
     Recycled {
-        /// The segment of the location.
+        /// ID of the recycled segment.
         segment: u64,
     },
     /// The record is corrupt.
     #[error("segment {segment}, offset {offset}: {what}; the entry must come from another replica")]
     Corrupt {
-        /// The segment.
+        /// ID of the segment that holds the record.
         segment: u64,
         /// Offset of the record.
         offset: u32,
-        /// What is wrong.
+        /// Description of the corruption.
         what: &'static str,
     },
     /// The read failed with an I/O error.
     #[error("segment {segment}, offset {offset}: {source}")]
     Io {
-        /// The segment.
+        /// ID of the segment that holds the record.
         segment: u64,
         /// Offset of the record.
         offset: u32,
@@ -152,11 +152,11 @@ pub enum SalvageReadError {
         group: u32,
         /// The entry's index.
         index: u64,
-        /// File of the segment.
+        /// Path of the segment file.
         path: PathBuf,
         /// Offset of the record.
         offset: u32,
-        /// What is wrong.
+        /// Why the record is unusable.
         damage: RecordDamage,
     },
 }

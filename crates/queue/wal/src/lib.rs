@@ -17,40 +17,40 @@
 
 mod batch;
 mod collected;
+mod cursor;
 mod disk;
 mod error;
 mod open;
-mod place;
+mod placement;
 mod planted;
 mod reader;
 mod record;
 mod recover;
 mod replay;
+mod salvage;
 mod scan;
 mod segments;
 mod sim;
 mod spare;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod types;
-mod walk;
 mod writer;
 
-pub use collected::{CollectedWriter, Copies};
+pub use collected::{CollectedWriter, CopiedBodies};
+pub use cursor::{SegmentCursor, SegmentItem};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::{OpenError, ReadError, RecordDamage, SalvageReadError, WriteError};
 pub use open::Log;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
 pub use reader::LogReader;
+pub use salvage::{SalvageScan, SalvagedEntry};
 pub use segments::Segments;
 pub use sim::SimDisk;
-pub use survey::{SalvageScan, SalvagedEntry};
 pub use types::REMOVED_REPLICA;
 pub use types::{
     CompletedWrite, DamagedEntry, DiskUsage, Entry, EntryKind, HardState, Location, LogConfig,
     RecoveredEntry, RecoveredGroup, RecoveredLog, RelocatedEntry, SegmentInfo, WriteTask,
 };
-pub use walk::{SegmentCursor, SegmentItem};
 pub use writer::LogWriter;

@@ -12,18 +12,18 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::batch::{Batch, GroupState};
-use super::place::{ActiveSegment, SEGMENT_OVERHEAD};
-use super::record::{BLOCK, HEADER, segment_name};
+use super::placement::{ActiveSegment, SEGMENT_OVERHEAD};
+use super::record::{BLOCK_BYTES, RECORD_HEADER_BYTES, segment_name};
 use super::recover::{RecoveredSegment, Recovery, RecoveryScan};
-use super::segments::{Segment, SegmentTable, Shared};
-use super::spare::{self, Spare};
+use super::segments::{Segment, SegmentTable, SharedSegments};
+use super::spare::{self, SpareSegment};
 use super::{
     Disk, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RealDisk, RecoveredGroup,
     RecoveredLog, Segments,
 };
 
-/// Offsets in a segment are 32 bits wide.
-const LARGEST_SEGMENT: u64 = 2 << 30;
+/// Maximum segment size in bytes. Offsets within a segment must fit in 32 bits.
+const MAX_SEGMENT_BYTES: u64 = 2 << 30;
 
 /// Entry point for opening a log.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Log;
 impl Log {
     /// Opens and recovers the log in `dir`, usually `<data directory>/log`. An empty directory is
     /// an empty log. A cluster member with an empty log has lost its disk, and the caller must
-    /// refuse to continue (see [`LogWriter::begin`]).
+    /// refuse to continue (see [`LogWriter::initialize`]).
     pub fn open(
         dir: &Path,
         config: LogConfig,
@@ -46,11 +46,12 @@ impl Log {
         dir: &Path,
         config: LogConfig,
     ) -> Result<(LogWriter, LogReader, RecoveredLog), OpenError> {
-        let least = u64::from(config.max_entry_bytes) + HEADER as u64 + SEGMENT_OVERHEAD;
+        let least =
+            u64::from(config.max_entry_bytes) + RECORD_HEADER_BYTES as u64 + SEGMENT_OVERHEAD;
         let capacity = config
             .segment_bytes
-            .clamp(least, LARGEST_SEGMENT)
-            .next_multiple_of(BLOCK);
+            .clamp(least, MAX_SEGMENT_BYTES)
+            .next_multiple_of(BLOCK_BYTES);
         let recovery = Recovery {
             disk: disk.as_ref(),
             dir,
@@ -58,25 +59,25 @@ impl Log {
             capacity,
         };
         disk.create_dir(dir)
-            .map_err(recovery.io("make", "the directory"))?;
-        let mut found = recovery.read()?;
-        let groups = finish_replays(&recovery, &mut found)?;
-        let damaged = recovery.filter_repairable(std::mem::take(&mut found.damaged), &groups)?;
+            .map_err(recovery.io_error_mapper("make", "the directory"))?;
+        let mut scan = recovery.read()?;
+        let groups = finish_replays(&recovery, &mut scan)?;
+        let damaged = recovery.filter_repairable(std::mem::take(&mut scan.damaged), &groups)?;
         let recovered = RecoveredLog {
             damaged,
-            torn_bytes: found.torn_bytes,
-            segments: found.segments.len(),
+            torn_bytes: scan.torn_bytes,
+            segments: scan.segments.len(),
             groups,
         };
 
         let mut table = SegmentTable::default();
-        drop_unacknowledged(disk.as_ref(), dir, &found, &mut table)
-            .map_err(recovery.io("drop the torn end of", "the log"))?;
+        drop_unacknowledged(disk.as_ref(), dir, &scan, &mut table)
+            .map_err(recovery.io_error_mapper("drop the torn end of", "the log"))?;
         collect_spares(disk.as_ref(), dir, capacity, &mut table)
-            .map_err(recovery.io("collect", "spare segments"))?;
+            .map_err(recovery.io_error_mapper("collect", "spare segments"))?;
         super::collected::discover_segments(disk.as_ref(), dir, &config, &mut table)
-            .map_err(recovery.io("look at", "the collected segments"))?;
-        let writer = build(disk, dir, config, capacity, found, table, &recovered);
+            .map_err(recovery.io_error_mapper("look at", "the collected segments"))?;
+        let writer = build_writer(disk, dir, config, capacity, scan, table, &recovered);
         let reader = LogReader {
             segments: writer.segments(),
         };
@@ -86,20 +87,20 @@ impl Log {
 
 fn finish_replays(
     recovery: &Recovery<'_>,
-    found: &mut RecoveryScan,
+    scan: &mut RecoveryScan,
 ) -> Result<BTreeMap<u32, RecoveredGroup>, OpenError> {
     let mut groups = BTreeMap::new();
-    for (group, replay) in std::mem::take(&mut found.replays) {
+    for (group, replay) in std::mem::take(&mut scan.replays) {
         let replicas = recovery.config.replicas.as_ref();
         if replicas.is_some_and(|replicas| !replicas.contains(&group)) {
-            // Some of this removed group's segments may be recycled, so its log need not be
-            // consistent.
-            found.removed_replicas.push(group);
+            // This group's replica was removed from the node. Some of its segments may already be
+            // recycled, so skip the consistency check.
+            scan.removed_replicas.push(group);
             continue;
         }
         let done = replay.finish().map_err(|missing| {
-            let (segment, offset) = found.tail.unwrap_or_default();
-            recovery.corrupt(segment, offset, format!("group {group}: {missing}"))
+            let (segment, offset) = scan.tail.unwrap_or_default();
+            recovery.corruption_error(segment, offset, format!("group {group}: {missing}"))
         })?;
         groups.insert(group, done);
     }
@@ -111,27 +112,27 @@ fn finish_replays(
 fn drop_unacknowledged(
     disk: &dyn Disk,
     dir: &Path,
-    found: &RecoveryScan,
+    scan: &RecoveryScan,
     table: &mut SegmentTable,
 ) -> io::Result<()> {
-    let zeros = vec![0; 2 * BLOCK as usize];
-    if let Some((id, offset)) = found.tail
-        && let Some(RecoveredSegment { file, .. }) = found.segments.get(&id)
-        && offset.max(BLOCK) < file.size()?
+    let zeros = vec![0; 2 * BLOCK_BYTES as usize];
+    if let Some((id, offset)) = scan.tail
+        && let Some(RecoveredSegment { file, .. }) = scan.segments.get(&id)
+        && offset.max(BLOCK_BYTES) < file.size()?
     {
-        file.write_at(&zeros[..BLOCK as usize], offset.max(BLOCK))?;
+        file.write_at(&zeros[..BLOCK_BYTES as usize], offset.max(BLOCK_BYTES))?;
         file.sync_data()?;
     }
-    for (id, file) in &found.unused {
+    for (id, file) in &scan.unused {
         file.write_at(&zeros, 0)?;
         file.sync_data()?;
         table.spares.next_name = table.spares.next_name.max(*id);
         disk.rename(
             &dir.join(segment_name(*id)),
-            &dir.join(table.spares.name(false)),
+            &dir.join(table.spares.next_file_name(false)),
         )?;
     }
-    if !found.unused.is_empty() {
+    if !scan.unused.is_empty() {
         disk.sync_dir(dir)?;
     }
     Ok(())
@@ -150,7 +151,7 @@ fn collect_spares(
         table.spares.next_name = table.spares.next_name.max(number);
         let file = disk.open(&dir.join(&name))?;
         if file.size()? == capacity {
-            table.spares.ready.push(Spare { name, file, filled });
+            table.spares.ready.push(SpareSegment { name, file, filled });
         } else {
             disk.unlink(&dir.join(&name))?;
         }
@@ -158,12 +159,12 @@ fn collect_spares(
     Ok(())
 }
 
-fn build(
+fn build_writer(
     disk: Arc<dyn Disk>,
     dir: &Path,
     config: LogConfig,
     capacity: u64,
-    found: RecoveryScan,
+    scan: RecoveryScan,
     mut table: SegmentTable,
     recovered: &RecoveredLog,
 ) -> LogWriter {
@@ -181,29 +182,29 @@ fn build(
         table.requested_truncations.insert(*id, truncated);
         table.durable_truncations.insert(*id, truncated);
     }
-    for group in &found.removed_replicas {
+    for group in &scan.removed_replicas {
         groups
             .entry(*group)
             .or_default()
             .apply_truncation(REMOVED_REPLICA);
         table.requested_truncations.insert(*group, REMOVED_REPLICA);
     }
-    let active = found
+    let active = scan
         .tail
-        .filter(|_| !found.capacity_differs)
+        .filter(|_| !scan.capacity_differs)
         .and_then(|(id, tail)| {
-            let read = found.segments.get(&id)?;
+            let read = scan.segments.get(&id)?;
             Some(ActiveSegment {
                 id,
                 file: read.file.clone(),
                 tail,
                 reserved: false,
-                fresh: tail == 0,
+                header_pending: tail == 0,
             })
         });
     table.active = active.as_ref().map(|active| active.id);
-    table.active_durable = active.as_ref().is_some_and(|active| !active.fresh);
-    for (id, RecoveredSegment { file, last, end }) in found.segments {
+    table.active_durable = active.as_ref().is_some_and(|active| !active.header_pending);
+    for (id, RecoveredSegment { file, last, end }) in scan.segments {
         table.segments.insert(
             id,
             Segment {
@@ -218,7 +219,7 @@ fn build(
         true => Some(mpsc::sync_channel(1)).unzip(),
         false => (None, None),
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedSegments {
         disk,
         dir: dir.to_owned(),
         capacity,
@@ -233,9 +234,9 @@ fn build(
         let weak = Arc::downgrade(&shared);
         let spawned = std::thread::Builder::new()
             .name("log-spares".into())
-            .spawn(move || spare::prepare(weak, woken));
+            .spawn(move || spare::run_spare_thread(weak, woken));
         if let Err(error) = spawned {
-            // The writer then prepares spare segments itself, more slowly.
+            // Without the thread, the log writer prepares spare segments itself, which is slower.
             tracing::warn!(%error, "cannot start a thread to prepare log segments");
         }
     }
@@ -244,10 +245,10 @@ fn build(
         config,
         active,
         groups,
-        next_segment: found.last_segment + 1,
-        next_batch: found.last_batch + 1,
-        durable: found.durable.unwrap_or_default(),
-        unmarked: found.tail.is_some(),
+        next_segment: scan.last_segment + 1,
+        next_batch: scan.last_batch + 1,
+        durable: scan.durable.unwrap_or_default(),
+        needs_durable_mark: scan.tail.is_some(),
         batch: Batch::default(),
         last_flush: Instant::now(),
         poisoned: false,

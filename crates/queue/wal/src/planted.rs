@@ -9,7 +9,7 @@ pub enum Mutation {
     /// The directory entry of a new segment is not synced.
     NoDirSync,
     /// Recovery accepts a final batch with torn payloads.
-    TornTaken,
+    AcceptTornBatch,
 }
 
 #[cfg(feature = "planted-bugs")]

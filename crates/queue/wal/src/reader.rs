@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use queue::control::group_of;
 
-use super::record::{HEADER, RecordHeader, RecordType};
+use super::record::{RECORD_HEADER_BYTES, RecordHeader, RecordType};
 use super::{Entry, EntryKind, Location, ReadError, Segments};
 
 /// Reads entries; cheap to clone, safe to share.
@@ -58,7 +58,7 @@ impl LogReader {
             Err(source) => return Err(self.io_error(location, source)),
         };
         let payload_len = location.context_len as usize + location.data_len as usize;
-        let mut bytes = vec![0; HEADER + payload_len];
+        let mut bytes = vec![0; RECORD_HEADER_BYTES + payload_len];
         match file.read_at(&mut bytes, u64::from(location.offset)) {
             Ok(read) if read == bytes.len() => {}
             Ok(_) => return Err(self.corruption_error(location, "the file ends inside the record")),
@@ -67,21 +67,22 @@ impl LogReader {
         let Some(header) = RecordHeader::decode(&bytes) else {
             return Err(self.corruption_error(location, "the record's header fails its checksum"));
         };
-        // A caller that passes a plain group number means the replica it got the location from.
-        let right = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody)
+        // Compare only the Raft group part of the IDs, since a caller may pass a plain group number
+        // instead of a replica's log ID.
+        let header_matches = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody)
             && header.segment == location.segment as u32
             && (group_of(header.group), header.index) == (group_of(group), index)
             && header.context_len == location.context_len
             && header.len as usize == payload_len;
-        if !right {
+        if !header_matches {
             return Err(
                 self.corruption_error(location, "another record stands where the entry should")
             );
         }
-        if crc32c::crc32c(&bytes[HEADER..]) != header.payload_crc {
+        if crc32c::crc32c(&bytes[RECORD_HEADER_BYTES..]) != header.payload_crc {
             return Err(self.corruption_error(location, "the entry fails its checksum"));
         }
-        let mut payload = Bytes::from(bytes).slice(HEADER..);
+        let mut payload = Bytes::from(bytes).slice(RECORD_HEADER_BYTES..);
         let context = payload.split_to(location.context_len as usize);
         Ok((header, context, payload))
     }
@@ -113,7 +114,7 @@ impl LogReader {
         self.segments.clone()
     }
 
-    pub(super) fn corruption_error(&self, location: Location, what: &'static str) -> ReadError {
+    pub(super) fn corruption_error(&self, location: Location, detail: &'static str) -> ReadError {
         let Location {
             segment, offset, ..
         } = location;
@@ -122,7 +123,7 @@ impl LogReader {
             true => ReadError::Corrupt {
                 segment,
                 offset,
-                what,
+                what: detail,
             },
             false => ReadError::Recycled { segment },
         }

@@ -6,17 +6,17 @@ use queue::ClusterId;
 use super::EntryKind;
 
 /// Batch alignment in bytes: the disk's unit of writing.
-pub(super) const BLOCK: u64 = 4096;
+pub(super) const BLOCK_BYTES: u64 = 4096;
 /// Length of a record's header, bytes.
-pub(super) const HEADER: usize = 48;
+pub(super) const RECORD_HEADER_BYTES: usize = 48;
 /// Length of the payload of a batch's last record, bytes.
-pub(super) const END_PAYLOAD: usize = 40;
+pub(super) const END_PAYLOAD_BYTES: usize = 40;
 /// Length of the payload of a STATE record, bytes.
-pub(super) const STATE_PAYLOAD: usize = 32;
+pub(super) const STATE_PAYLOAD_BYTES: usize = 32;
 /// Length of the payload of a HARDSTATE record, bytes.
-pub(super) const HARD_STATE_PAYLOAD: usize = 24;
+pub(super) const HARD_STATE_PAYLOAD_BYTES: usize = 24;
 /// Length of the record that ends a batch, in bytes.
-pub(super) const END_RECORD: usize = HEADER + END_PAYLOAD;
+pub(super) const END_RECORD_BYTES: usize = RECORD_HEADER_BYTES + END_PAYLOAD_BYTES;
 /// Version of records and segment headers that this program writes.
 pub(super) const VERSION: u16 = 1;
 
@@ -24,7 +24,7 @@ pub(super) const VERSION: u16 = 1;
 const MAGIC: [u8; 8] = *b"postroad";
 /// Offset of the segment header's checksum. The gap before it is reserved for a wrapped key and its
 /// ID.
-const SEGMENT_CRC_OFFSET: usize = BLOCK as usize - 4;
+const SEGMENT_CRC_OFFSET: usize = BLOCK_BYTES as usize - 4;
 
 /// Record type, with its on-disk value. 4 and 5 are reserved for suffix truncation and snapshots. A
 /// snapshot that replaced a group's log is stored as a STATE record whose truncation point is also
@@ -33,7 +33,7 @@ const SEGMENT_CRC_OFFSET: usize = BLOCK as usize - 4;
 pub(super) enum RecordType {
     /// A Raft entry: context, then data.
     Entry = 1,
-    /// Term, vote and commit of a group.
+    /// The Raft term, vote and commit index of a group.
     HardState = 2,
     /// A group's state apart from its entries. `index` and `term` hold the truncation point.
     State = 3,
@@ -41,7 +41,8 @@ pub(super) enum RecordType {
     /// The collector stores the data's 16-byte digest in place of the context. Replay ignores this
     /// record; it is garbage unless the metadata store refers to it.
     RelocatedBody = 6,
-    /// Empty record, written only so that the batch end can record `durable_upto`.
+    /// An empty record, written only so that its batch's end record can state up to which position
+    /// the log is durable.
     DurableMark = 7,
     /// Closes a batch.
     BatchEnd = 9,
@@ -102,8 +103,8 @@ pub(super) struct RecordHeader {
 
 impl RecordHeader {
     /// Encodes the header as 48 bytes, the last four being the checksum.
-    pub fn encode(&self) -> [u8; HEADER] {
-        let mut out = [0; HEADER];
+    pub fn encode(&self) -> [u8; RECORD_HEADER_BYTES] {
+        let mut out = [0; RECORD_HEADER_BYTES];
         out[0..4].copy_from_slice(&self.len.to_le_bytes());
         out[4] = self.kind as u8;
         out[5] = self.flags;
@@ -122,7 +123,7 @@ impl RecordHeader {
 
     /// Decodes a header. Returns `None` if it is invalid or has another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        if bytes.len() < HEADER || crc32c::crc32c(&bytes[..44]) != u32_at(bytes, 44) {
+        if bytes.len() < RECORD_HEADER_BYTES || crc32c::crc32c(&bytes[..44]) != u32_at(bytes, 44) {
             return None;
         }
         let header = Self {
@@ -161,8 +162,8 @@ pub(super) struct BatchEnd {
 }
 
 impl BatchEnd {
-    pub fn encode(&self) -> [u8; END_PAYLOAD] {
-        let mut out = [0; END_PAYLOAD];
+    pub fn encode(&self) -> [u8; END_PAYLOAD_BYTES] {
+        let mut out = [0; END_PAYLOAD_BYTES];
         out[0..8].copy_from_slice(&self.batch.to_le_bytes());
         out[8..12].copy_from_slice(&self.records.to_le_bytes());
         out[12..16].copy_from_slice(&self.bytes.to_le_bytes());
@@ -173,7 +174,7 @@ impl BatchEnd {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        (bytes.len() == END_PAYLOAD).then(|| Self {
+        (bytes.len() == END_PAYLOAD_BYTES).then(|| Self {
             batch: u64_at(bytes, 0),
             records: u32_at(bytes, 8),
             bytes: u32_at(bytes, 12),
@@ -216,7 +217,7 @@ pub(super) enum DecodedHeader {
 
 impl SegmentHeader {
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![0; BLOCK as usize];
+        let mut out = vec![0; BLOCK_BYTES as usize];
         out[0..8].copy_from_slice(&MAGIC);
         out[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
         out[12..16].copy_from_slice(&self.generation.to_le_bytes());
@@ -233,7 +234,7 @@ impl SegmentHeader {
     }
 
     pub fn decode(bytes: &[u8]) -> DecodedHeader {
-        let whole = bytes.len() == BLOCK as usize
+        let whole = bytes.len() == BLOCK_BYTES as usize
             && bytes[0..8] == MAGIC
             && crc32c::crc32c(&bytes[..SEGMENT_CRC_OFFSET]) == u32_at(bytes, SEGMENT_CRC_OFFSET);
         if !whole {
@@ -259,16 +260,16 @@ impl SegmentHeader {
 
 /// Returns the file name of a Raft log segment, `seg-<id>.g0`.
 pub(super) fn segment_name(id: u64) -> String {
-    collected_name(id, 0)
+    segment_file_name(id, 0)
 }
 
-/// `seg-<id>.g<generation>`.
-pub(super) fn collected_name(id: u64, generation: u32) -> String {
+/// Returns the file name of a segment, `seg-<id>.g<generation>`.
+pub(super) fn segment_file_name(id: u64, generation: u32) -> String {
     format!("seg-{id:016}.g{generation}")
 }
 
 /// Parses the ID and generation from the file name of a garbage collector segment.
-pub(super) fn collected_id(name: &str) -> Option<(u64, u32)> {
+pub(super) fn parse_gc_segment_name(name: &str) -> Option<(u64, u32)> {
     let (digits, generation) = name.strip_prefix("seg-")?.split_once(".g")?;
     let generation = generation
         .parse()
@@ -285,12 +286,12 @@ pub(super) fn segment_id(name: &str) -> Option<u64> {
         .flatten()
 }
 
-/// Reads a little-endian number; the caller has checked the length.
+/// Reads a little-endian `u32` at byte offset `at`. The caller must have checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Reads a little-endian number; the caller has checked the length.
+/// Reads a little-endian `u64` at byte offset `at`. The caller must have checked the length.
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }

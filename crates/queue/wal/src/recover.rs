@@ -8,11 +8,11 @@ use std::sync::Arc;
 use super::error::is_unreadable;
 use super::planted::{Mutation, planted};
 use super::record::{
-    BLOCK, DecodedHeader, Position, RecordType, STATE_PAYLOAD, SegmentHeader, VERSION, segment_id,
-    segment_name, u64_at,
+    BLOCK_BYTES, DecodedHeader, Position, RecordType, STATE_PAYLOAD_BYTES, SegmentHeader, VERSION,
+    segment_id, segment_name, u64_at,
 };
-use super::replay::Replay;
-use super::scan::{RecordDefect, Scan, ScannedBatch, ScannedRecord, Window};
+use super::replay::GroupReplay;
+use super::scan::{BatchScan, ReadWindow, RecordDefect, ScannedBatch, ScannedRecord};
 use super::{
     DamagedEntry, Disk, DiskFile, EntryKind, HardState, Location, LogConfig, OpenError,
     RecoveredEntry, RecoveredGroup,
@@ -21,17 +21,19 @@ use super::{
 /// Result of scanning the log directory, before anything is modified.
 #[derive(Debug, Default)]
 pub(super) struct RecoveryScan {
-    pub replays: BTreeMap<u32, Replay>,
+    pub replays: BTreeMap<u32, GroupReplay>,
     /// Valid segments by ID.
     pub segments: BTreeMap<u64, RecoveredSegment>,
     /// Segments that were started but hold no acknowledged write.
     pub unused: Vec<(u64, Arc<dyn DiskFile>)>,
     /// Write position in the last segment. The offset is 0 if not even its first batch is valid.
     pub tail: Option<Position>,
-    /// End of the last batch; everything before it is durable. Never the start of a segment without
-    /// batches, which would declare crash debris at the end of the previous segment durable.
+    /// End of the last valid batch. Everything before it is durable. This is never the start of a
+    /// segment without batches, because that would declare a torn write at the end of the previous
+    /// segment durable.
     pub durable: Option<Position>,
-    /// Whether the last segment has a different capacity and so is not appended to.
+    /// Whether the last segment's size differs from the configured segment size. If so, nothing is
+    /// appended to it.
     pub capacity_differs: bool,
     pub last_segment: u64,
     pub last_batch: u64,
@@ -46,14 +48,14 @@ pub(super) struct RecoveryScan {
 #[derive(Debug)]
 pub(super) struct RecoveredSegment {
     pub file: Arc<dyn DiskFile>,
-    /// Highest index of each group in the segment.
+    /// Highest entry index in the segment, by Raft group.
     pub last: BTreeMap<u32, u64>,
     /// End offset of the last batch.
     pub end: u64,
 }
 
-/// One segment file and its header.
-struct Candidate {
+/// A segment file that recovery has opened but not yet replayed, with its header if that is valid.
+struct SegmentFile {
     id: u64,
     file: Arc<dyn DiskFile>,
     header: Option<SegmentHeader>,
@@ -61,7 +63,7 @@ struct Candidate {
     header_error: &'static str,
 }
 
-/// Reads the segments of a log.
+/// Recovers a log at startup by scanning and replaying its segments.
 pub(super) struct Recovery<'a> {
     pub disk: &'a dyn Disk,
     pub dir: &'a Path,
@@ -72,7 +74,7 @@ pub(super) struct Recovery<'a> {
 impl Recovery<'_> {
     /// Scans all segments without modifying them.
     pub fn read(&self) -> Result<RecoveryScan, OpenError> {
-        let candidates = self.candidates()?;
+        let candidates = self.open_segment_files()?;
         let mut found = RecoveryScan {
             last_segment: candidates.last().map_or(0, |last| last.id),
             ..RecoveryScan::default()
@@ -97,19 +99,22 @@ impl Recovery<'_> {
                 Some(_) => &candidates[at..=at],
                 None => &candidates[at..],
             };
-            let (reached, flaw) = self.read_segment(candidate, end, witnesses, &mut found)?;
-            match (end, flaw) {
-                (Some(end), Some(flaw)) if reached < end => {
-                    let what =
-                        format!("{flaw}; the next segment says that this one reaches to {end}");
-                    return Err(self.corrupt(candidate.id, reached, what));
+            let (reached, defect) = self.read_segment(candidate, end, witnesses, &mut found)?;
+            match (end, defect) {
+                (Some(end), Some(defect)) if reached < end => {
+                    let detail =
+                        format!("{defect}; the next segment says that this one reaches to {end}");
+                    return Err(self.corruption_error(candidate.id, reached, detail));
                 }
                 (Some(_), _) | (None, None) => {}
-                (None, Some(flaw)) => self.fail_if_durable(witnesses, reached, &flaw)?,
+                (None, Some(defect)) => self.fail_if_durable(witnesses, reached, &defect)?,
             }
             found.capacity_differs = header.capacity != self.capacity;
-            found.tail = Some((candidate.id, if reached == BLOCK { 0 } else { reached }));
-            if reached > BLOCK {
+            found.tail = Some((
+                candidate.id,
+                if reached == BLOCK_BYTES { 0 } else { reached },
+            ));
+            if reached > BLOCK_BYTES {
                 found.durable = found.tail;
             }
         }
@@ -117,11 +122,11 @@ impl Recovery<'_> {
     }
 
     /// Opens all segments, syncing and dropping cached pages so that reads come from the device.
-    fn candidates(&self) -> Result<Vec<Candidate>, OpenError> {
+    fn open_segment_files(&self) -> Result<Vec<SegmentFile>, OpenError> {
         let names = self
             .disk
             .list(self.dir)
-            .map_err(self.io("list", "the directory"))?;
+            .map_err(self.io_error_mapper("list", "the directory"))?;
         let mut ids: Vec<u64> = names.iter().filter_map(|name| segment_id(name)).collect();
         ids.sort_unstable();
         let mut candidates = Vec::with_capacity(ids.len());
@@ -130,18 +135,19 @@ impl Recovery<'_> {
             let file = self
                 .disk
                 .open(&self.dir.join(&name))
-                .map_err(self.io("open", &name))?;
-            file.sync_data().map_err(self.io("flush", &name))?;
+                .map_err(self.io_error_mapper("open", &name))?;
+            file.sync_data()
+                .map_err(self.io_error_mapper("flush", &name))?;
             file.drop_cache()
-                .map_err(self.io("drop cached pages of", &name))?;
-            let mut block = vec![0; BLOCK as usize];
-            let mut flaw = "the segment's header fails its checksum";
+                .map_err(self.io_error_mapper("drop cached pages of", &name))?;
+            let mut block = vec![0; BLOCK_BYTES as usize];
+            let mut defect = "the segment's header fails its checksum";
             let read = match file.read_at(&mut block, 0) {
                 Err(error) if is_unreadable(&error) => {
-                    flaw = "the device refuses to read the segment's header (EIO)";
+                    defect = "the device refuses to read the segment's header (EIO)";
                     0
                 }
-                read => read.map_err(self.io("read", &name))?,
+                read => read.map_err(self.io_error_mapper("read", &name))?,
             };
             let header = match SegmentHeader::decode(&block[..read]) {
                 DecodedHeader::Valid(header) if header.segment == id => Some(header),
@@ -157,16 +163,16 @@ impl Recovery<'_> {
                 }
             };
             self.check_owner(&name, header.as_ref())?;
-            candidates.push(Candidate {
+            candidates.push(SegmentFile {
                 id,
                 file,
                 header,
-                header_error: flaw,
+                header_error: defect,
             });
         }
         self.disk
             .sync_dir(self.dir)
-            .map_err(self.io("flush", "the directory"))?;
+            .map_err(self.io_error_mapper("flush", "the directory"))?;
         Ok(candidates)
     }
 
@@ -193,43 +199,44 @@ impl Recovery<'_> {
     /// can prove its contents were durable.
     fn read_segment(
         &self,
-        candidate: &Candidate,
+        candidate: &SegmentFile,
         end: Option<u64>,
-        witnesses: &[Candidate],
+        witnesses: &[SegmentFile],
         found: &mut RecoveryScan,
     ) -> Result<(u64, Option<RecordDefect>), OpenError> {
         let name = segment_name(candidate.id);
         let mut last = BTreeMap::new();
-        let mut window = Window::new(candidate.file.as_ref()).map_err(self.io("read", &name))?;
-        let mut at = BLOCK;
-        let mut flaw = None;
+        let mut window = ReadWindow::new(candidate.file.as_ref())
+            .map_err(self.io_error_mapper("read", &name))?;
+        let mut at = BLOCK_BYTES;
+        let mut defect = None;
         while end.is_none_or(|end| at < end) {
             match window
-                .batch(candidate.id, at)
-                .map_err(self.io("read", &name))?
+                .read_batch(candidate.id, at)
+                .map_err(self.io_error_mapper("read", &name))?
             {
-                Scan::Batch(batch) => {
+                BatchScan::Batch(batch) => {
                     // A payload lost to a power failure looks the same as bit rot. Only later
                     // writes can tell them apart.
                     if let Some(torn) = batch.damaged_at()
                         && end.is_none()
-                        && !planted(Mutation::TornTaken)
-                        && self.durable_claim(witnesses, at)?.is_none()
+                        && !planted(Mutation::AcceptTornBatch)
+                        && self.find_durability_proof(witnesses, at)?.is_none()
                     {
                         found.torn_bytes = torn - at;
-                        flaw = Some(RecordDefect::torn_payload());
+                        defect = Some(RecordDefect::torn_payload());
                         break;
                     }
                     self.replay_batch(candidate.id, &batch, found, &mut last)?;
                     found.last_batch = batch.end.batch;
                     at = batch.next;
                 }
-                Scan::Invalid {
+                BatchScan::Invalid {
                     valid_until,
-                    flaw: found_flaw,
+                    defect: found_flaw,
                 } => {
                     found.torn_bytes = valid_until - at;
-                    flaw = Some(found_flaw);
+                    defect = Some(found_flaw);
                     break;
                 }
             }
@@ -241,33 +248,34 @@ impl Recovery<'_> {
             end: at,
         };
         found.segments.insert(candidate.id, read);
-        Ok((at, flaw))
+        Ok((at, defect))
     }
 
     /// Fails if a later write proves that the invalid record at `offset` of the first candidate was
     /// durable. That is corruption, not a torn tail.
     fn fail_if_durable(
         &self,
-        candidates: &[Candidate],
+        candidates: &[SegmentFile],
         offset: u64,
-        flaw: &dyn std::fmt::Display,
+        defect: &dyn std::fmt::Display,
     ) -> Result<(), OpenError> {
-        let Some((witness, (segment, end))) = self.durable_claim(candidates, offset)? else {
+        let Some((witness, (segment, end))) = self.find_durability_proof(candidates, offset)?
+        else {
             return Ok(());
         };
         let first = candidates.first().map_or(segment, |first| first.id);
-        let what = format!(
-            "{flaw}; a later batch in {} says that all before segment {segment}, offset {end} was durable",
+        let detail = format!(
+            "{defect}; a later batch in {} says that all before segment {segment}, offset {end} was durable",
             segment_name(witness)
         );
-        Err(self.corrupt(first, offset, what))
+        Err(self.corruption_error(first, offset, detail))
     }
 
     /// Searches for a later write proving that `offset` of the first candidate was durable. Returns
     /// that write's segment and the durable position it records.
-    fn durable_claim(
+    fn find_durability_proof(
         &self,
-        candidates: &[Candidate],
+        candidates: &[SegmentFile],
         offset: u64,
     ) -> Result<Option<(u64, Position)>, OpenError> {
         let Some(first) = candidates.first() else {
@@ -276,15 +284,15 @@ impl Recovery<'_> {
         for candidate in candidates {
             let name = segment_name(candidate.id);
             let from = if candidate.id == first.id {
-                offset + BLOCK
+                offset + BLOCK_BYTES
             } else {
-                BLOCK
+                BLOCK_BYTES
             };
-            let mut window =
-                Window::new(candidate.file.as_ref()).map_err(self.io("read", &name))?;
+            let mut window = ReadWindow::new(candidate.file.as_ref())
+                .map_err(self.io_error_mapper("read", &name))?;
             let claim = window
                 .max_durable_position(candidate.id, from)
-                .map_err(self.io("read", &name))?;
+                .map_err(self.io_error_mapper("read", &name))?;
             let claim = claim.max(candidate.header.map(|header| header.durable));
             if let Some(claim) = claim.filter(|claim| *claim > (first.id, offset)) {
                 return Ok(Some((candidate.id, claim)));
@@ -293,8 +301,7 @@ impl Recovery<'_> {
         Ok(None)
     }
 
-    /// Replays a valid batch and records its corrupt payloads. Those that must be applied again
-    /// cannot be repaired.
+    /// Replays a valid batch and adds records with corrupt payloads to `found.damaged`.
     fn replay_batch(
         &self,
         segment: u64,
@@ -310,7 +317,7 @@ impl Recovery<'_> {
                     index: header.index,
                     term: header.term,
                     location: location(segment, record),
-                    copy: header.kind == RecordType::RelocatedBody,
+                    is_copy: header.kind == RecordType::RelocatedBody,
                 });
             }
             let replay = found.replays.entry(header.group);
@@ -327,22 +334,22 @@ impl Recovery<'_> {
                         kind,
                         location: location(segment, record),
                     };
-                    replay.or_default().entry(entry);
+                    replay.or_default().replay_entry(entry);
                 }
-                RecordType::HardState if record.payload.len() >= STATE_PAYLOAD - 8 => {
+                RecordType::HardState if record.payload.len() >= STATE_PAYLOAD_BYTES - 8 => {
                     replay.or_default().hard_state = hard_state(&record.payload);
                 }
-                RecordType::State if record.payload.len() >= STATE_PAYLOAD => {
+                RecordType::State if record.payload.len() >= STATE_PAYLOAD_BYTES => {
                     let last = u64_at(&record.payload, 24);
                     let truncated = (header.index, header.term);
                     replay
                         .or_default()
-                        .state(hard_state(&record.payload), truncated, last);
+                        .replay_state(hard_state(&record.payload), truncated, last);
                 }
                 // The checksum is valid but the payload is shorter than any version writes, so
                 // Postroad did not write it.
                 RecordType::HardState | RecordType::State => {
-                    return Err(self.corrupt(
+                    return Err(self.corruption_error(
                         segment,
                         record.offset,
                         header.kind.checksum_error().into(),
@@ -366,7 +373,7 @@ impl Recovery<'_> {
             let Some(group) = groups.get(&it.group) else {
                 continue;
             };
-            if it.copy {
+            if it.is_copy {
                 repairable.push(it);
                 continue;
             }
@@ -374,7 +381,7 @@ impl Recovery<'_> {
             let at = it.index.wrapping_sub(group.truncated.0 + 1) as usize;
             let entry = group.entries.get(at).filter(|_| !gone);
             if !gone && entry.is_none_or(|entry| entry.location != it.location) {
-                // Overwritten by a later leader, so it is never read.
+                // The damaged entry was overwritten by a later leader, so it is never read.
                 continue;
             }
             let applied = self.config.applied.get(&it.group).copied().unwrap_or(0);
@@ -387,11 +394,15 @@ impl Recovery<'_> {
                         "the metadata reaches to entry {applied} only, so it would have to be applied"
                     )
                 };
-                let what = format!(
+                let detail = format!(
                     "the payload of entry {} of group {} fails its checksum or cannot be read, and {reason}",
                     it.index, it.group
                 );
-                return Err(self.corrupt(it.location.segment, it.location.offset.into(), what));
+                return Err(self.corruption_error(
+                    it.location.segment,
+                    it.location.offset.into(),
+                    detail,
+                ));
             }
             repairable.push(it);
         }
@@ -399,18 +410,22 @@ impl Recovery<'_> {
     }
 
     /// Builds the error for a corrupt segment.
-    pub fn corrupt(&self, segment: u64, offset: u64, what: String) -> OpenError {
+    pub fn corruption_error(&self, segment: u64, offset: u64, detail: String) -> OpenError {
         OpenError::Corrupt {
             dir: self.dir.to_owned(),
             name: segment_name(segment),
             segment,
             offset,
-            what,
+            detail,
         }
     }
 
     /// Returns a function that wraps an I/O error with the action and file name.
-    pub fn io(&self, action: &'static str, name: &str) -> impl FnOnce(io::Error) -> OpenError {
+    pub fn io_error_mapper(
+        &self,
+        action: &'static str,
+        name: &str,
+    ) -> impl FnOnce(io::Error) -> OpenError {
         let (dir, name) = (self.dir.to_owned(), name.to_owned());
         move |source| OpenError::Io {
             dir,

@@ -12,19 +12,19 @@ pub(super) struct MissingEntries {
 
 /// A group's state during replay.
 #[derive(Debug, Default)]
-pub(super) struct Replay {
+pub(super) struct GroupReplay {
     pub hard_state: HardState,
     truncated: (u64, u64),
     last: u64,
     entries: Vec<RecoveredEntry>,
 }
 
-impl Replay {
+impl GroupReplay {
     /// Replays an entry. An index at or below the last one truncates the suffix.
-    pub fn entry(&mut self, entry: RecoveredEntry) {
+    pub fn replay_entry(&mut self, entry: RecoveredEntry) {
         self.truncate_after(entry.index - 1);
-        // A gap means a segment was recycled, so everything before it is truncated. `finish`
-        // verifies this.
+        // A gap in the indexes means that a segment was recycled, so all earlier entries must have
+        // been truncated. `finish` verifies this.
         if self
             .entries
             .last()
@@ -36,9 +36,9 @@ impl Replay {
         self.entries.push(entry);
     }
 
-    /// Replays a STATE record. `last` drops a suffix that was overwritten by an entry in a recycled
-    /// segment.
-    pub fn state(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
+    /// Replays a STATE record. Drops entries after index `last`, which were overwritten by an entry
+    /// whose segment has since been recycled.
+    pub fn replay_state(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
         self.hard_state = hard_state;
         self.truncated = self.truncated.max(truncated);
         self.truncate_after(last);

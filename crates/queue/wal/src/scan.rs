@@ -5,14 +5,14 @@ use std::io;
 
 use super::DiskFile;
 use super::error::is_unreadable;
-use super::record::{BLOCK, BatchEnd, HEADER, RecordHeader, RecordType};
+use super::record::{BLOCK_BYTES, BatchEnd, RECORD_HEADER_BYTES, RecordHeader, RecordType};
 
 /// Read-ahead size in bytes. Large enough for sequential I/O, small compared to the largest batch.
-const WINDOW: usize = 1 << 20;
+const READ_AHEAD_BYTES: usize = 1 << 20;
 
-/// A sliding view of a file.
+/// A buffered reader for a segment file that caches one byte range and reads ahead.
 #[derive(Debug)]
-pub(super) struct Window<'a> {
+pub(super) struct ReadWindow<'a> {
     file: &'a dyn DiskFile,
     size: u64,
     buffer: Vec<u8>,
@@ -31,7 +31,8 @@ enum RangeRead<'a> {
     Unreadable,
 }
 
-/// A record of a valid batch: its header, the offset of that, and the payload when it is small.
+/// A record of a valid batch: its header, the header's file offset, and the payload unless it is a
+/// message body.
 #[derive(Debug)]
 pub(super) struct ScannedRecord {
     pub header: RecordHeader,
@@ -62,14 +63,14 @@ impl ScannedBatch {
 
 /// Result of scanning for a batch at an offset.
 #[derive(Debug)]
-pub(super) enum Scan {
-    /// A whole batch.
+pub(super) enum BatchScan {
+    /// A complete batch with a valid end record.
     Batch(ScannedBatch),
     /// Not a batch; `valid_until` is the offset of the first invalid record, equal to the start
     /// when nothing is valid.
     Invalid {
         valid_until: u64,
-        flaw: RecordDefect,
+        defect: RecordDefect,
     },
 }
 
@@ -77,9 +78,9 @@ pub(super) enum Scan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordDefect {
     message: &'static str,
-    /// Group and index, where a valid header names them.
+    /// Raft group and entry index of the invalid record, if its header is valid.
     entry: Option<(u32, u64)>,
-    /// Group and index of the last valid entry before it in its batch.
+    /// Raft group and index of the valid entry that precedes the invalid record in its batch.
     previous_entry: Option<(u32, u64)>,
 }
 
@@ -107,7 +108,7 @@ impl fmt::Display for RecordDefect {
     }
 }
 
-impl<'a> Window<'a> {
+impl<'a> ReadWindow<'a> {
     pub fn new(file: &'a dyn DiskFile) -> io::Result<Self> {
         Ok(Self {
             file,
@@ -118,7 +119,7 @@ impl<'a> Window<'a> {
         })
     }
 
-    /// `len` bytes at `at`, or None when the file ends before.
+    /// Returns `len` bytes at offset `at`, or `None` if the range extends past the end of the file.
     pub fn get(&mut self, at: u64, len: usize) -> io::Result<Option<&[u8]>> {
         if at.checked_add(len as u64).is_none_or(|end| end > self.size) {
             return Ok(None);
@@ -126,7 +127,7 @@ impl<'a> Window<'a> {
         let held = self.start..=self.start + self.buffer.len() as u64;
         if !(held.contains(&at) && held.contains(&(at + len as u64))) {
             let mut read = match self.read_ahead_disabled {
-                false => self.fill(at, len.max(WINDOW)),
+                false => self.fill(at, len.max(READ_AHEAD_BYTES)),
                 true => self.fill(at, len),
             };
             if read.as_ref().is_err_and(is_unreadable) && !self.read_ahead_disabled {
@@ -154,7 +155,7 @@ impl<'a> Window<'a> {
     /// Like `get`, but returns an unreadable sector as a value instead of an error.
     fn read_range(&mut self, at: u64, len: usize) -> io::Result<RangeRead<'_>> {
         match self.get(at, len) {
-            Ok(Some(octets)) => Ok(RangeRead::Read(octets)),
+            Ok(Some(bytes)) => Ok(RangeRead::Read(bytes)),
             Ok(None) => Ok(RangeRead::End),
             Err(error) if is_unreadable(&error) => Ok(RangeRead::Unreadable),
             Err(error) => Err(error),
@@ -162,7 +163,7 @@ impl<'a> Window<'a> {
     }
 
     /// Reads the batch at `start` of segment `segment`.
-    pub fn batch(&mut self, segment: u64, start: u64) -> io::Result<Scan> {
+    pub fn read_batch(&mut self, segment: u64, start: u64) -> io::Result<BatchScan> {
         let mut records: Vec<ScannedRecord> = Vec::new();
         let mut chain_crc = 0;
         let mut at = start;
@@ -172,18 +173,18 @@ impl<'a> Window<'a> {
             let after = after
                 .filter(|last| last.header.kind == RecordType::Entry)
                 .map(|last| (last.header.group, last.header.index));
-            let invalid = |what, of: Option<&RecordHeader>| {
+            let invalid = |message, of: Option<&RecordHeader>| {
                 let of = of.map(|header| (header.group, header.index));
-                Ok(Scan::Invalid {
+                Ok(BatchScan::Invalid {
                     valid_until: at,
-                    flaw: RecordDefect {
-                        message: what,
+                    defect: RecordDefect {
+                        message,
                         entry: of,
                         previous_entry: after,
                     },
                 })
             };
-            let bytes = match self.read_range(at, HEADER)? {
+            let bytes = match self.read_range(at, RECORD_HEADER_BYTES)? {
                 RangeRead::Read(bytes) => bytes,
                 RangeRead::End => return invalid("the file ends inside a batch", None),
                 RangeRead::Unreadable => {
@@ -199,13 +200,15 @@ impl<'a> Window<'a> {
                 return invalid("a record of another batch stands there", None);
             }
             let body = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody);
-            let payload = match self.read_range(at + HEADER as u64, header.len as usize)? {
+            let payload = match self
+                .read_range(at + RECORD_HEADER_BYTES as u64, header.len as usize)?
+            {
                 RangeRead::Read(payload) => payload,
                 RangeRead::End => return invalid("the file ends inside a record", Some(&header)),
                 RangeRead::Unreadable if body => &[],
                 RangeRead::Unreadable => {
-                    let what = "the device refuses to read a record of the log's own (EIO)";
-                    return invalid(what, Some(&header));
+                    let message = "the device refuses to read a record of the log's own (EIO)";
+                    return invalid(message, Some(&header));
                 }
             };
             let whole = payload.len() == header.len as usize;
@@ -213,7 +216,7 @@ impl<'a> Window<'a> {
             if damaged && !body {
                 return invalid(header.kind.checksum_error(), Some(&header));
             }
-            let next = at + HEADER as u64 + u64::from(header.len);
+            let next = at + RECORD_HEADER_BYTES as u64 + u64::from(header.len);
             if header.kind == RecordType::BatchEnd {
                 let end = BatchEnd::decode(payload).filter(|end| {
                     end.records as usize == records.len()
@@ -224,10 +227,10 @@ impl<'a> Window<'a> {
                 let Some(end) = end else {
                     return invalid("the end of a batch does not fit its records", None);
                 };
-                return Ok(Scan::Batch(ScannedBatch {
+                return Ok(BatchScan::Batch(ScannedBatch {
                     records,
                     end,
-                    next: next.next_multiple_of(BLOCK),
+                    next: next.next_multiple_of(BLOCK_BYTES),
                 }));
             }
             let payload = if body { Vec::new() } else { payload.to_vec() };
@@ -249,14 +252,14 @@ impl<'a> Window<'a> {
         from: u64,
     ) -> io::Result<Option<super::record::Position>> {
         let mut furthest = None;
-        let mut at = from.next_multiple_of(BLOCK);
+        let mut at = from.next_multiple_of(BLOCK_BYTES);
         while at < self.size {
-            match self.batch(segment, at)? {
-                Scan::Batch(batch) => {
+            match self.read_batch(segment, at)? {
+                BatchScan::Batch(batch) => {
                     furthest = furthest.max(Some(batch.end.durable));
                     at = batch.next;
                 }
-                Scan::Invalid { .. } => at += BLOCK,
+                BatchScan::Invalid { .. } => at += BLOCK_BYTES,
             }
         }
         Ok(furthest)

@@ -10,26 +10,29 @@ use std::sync::mpsc::SyncSender;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::record::collected_name;
-use super::spare::Spares;
+use super::record::segment_file_name;
+use super::spare::SparePool;
 use super::{Disk, DiskFile, DiskUsage, REMOVED_REPLICA, SegmentInfo};
 
 /// Maximum number of open segment files. At the limit all are closed and reopened on demand.
-const OPEN_FILES: usize = 512;
-/// Minimum free space in bytes before the disk counts as full. Small disks use less.
+const MAX_OPEN_FILES: usize = 512;
+/// Minimum free space in bytes, below which the disk counts as full. Small disks use a lower
+/// minimum.
 const RESERVE_BYTES: u64 = 256 << 20;
-/// Upper bound on the free-space reserve. The reserve covers the reserved segments, garbage
-/// collection copies, a metadata flush and the seconds until new mail is rejected, none of which
-/// grows with the disk. 5% of a shared 10 TB file system would reject mail with 500 GB free.
+/// Upper bound in bytes on the free space below which new mail is rejected.
+///
+/// That space must hold the reserved segments, garbage collection copies, a metadata flush and the
+/// mail of the few seconds until rejection starts. None of these grows with the disk. Without the
+/// bound, 5% of a shared 10 TB file system would reject mail with 500 GB free.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
 /// Handle to the log's segments, shared by the writer, the readers and the code that tracks live
 /// data.
 #[derive(Clone)]
-pub struct Segments(pub(super) Arc<Shared>);
+pub struct Segments(pub(super) Arc<SharedSegments>);
 
 /// State shared by all `Segments` handles.
-pub(super) struct Shared {
+pub(super) struct SharedSegments {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     /// Length of a segment file, bytes.
@@ -38,7 +41,8 @@ pub(super) struct Shared {
     pub table: Mutex<SegmentTable>,
     /// Signalled when the background thread finishes zero-filling a spare segment.
     pub spare_returned: Condvar,
-    /// Wakes the thread that prepares spares; None without one.
+    /// Wakes the background thread that prepares spare segment files. `None` if there is no such
+    /// thread.
     pub wake: Option<SyncSender<()>>,
     /// Total bytes flushed. The zero-filling thread uses this to detect a busy disk.
     pub flushed: AtomicU64,
@@ -48,7 +52,7 @@ pub(super) struct Shared {
 #[derive(Debug, Default)]
 pub(super) struct SegmentTable {
     pub segments: BTreeMap<u64, Segment>,
-    /// The segment that is written into; all others are sealed.
+    /// ID of the segment currently being written. All other Raft log segments are sealed.
     pub active: Option<u64>,
     /// True once the first batch of the active segment, with its STATE records, is durable.
     pub active_durable: bool,
@@ -60,7 +64,7 @@ pub(super) struct SegmentTable {
     pub released: BTreeSet<u64>,
     /// Segments that must not be recycled, by pin owner.
     pub pins: BTreeMap<u64, BTreeSet<u64>>,
-    pub spares: Spares,
+    pub spares: SparePool,
     /// Highest ID of a garbage collector segment so far, or 0.
     pub last_collected: u64,
     /// Bytes of the disk budget used outside the log.
@@ -105,8 +109,8 @@ impl Segments {
     /// ignored.
     pub fn release(&self, segment: u64) {
         let mut table = self.0.lock();
-        // Pinned data may be about to become live. The caller releases the segment again after the
-        // unpin.
+        // Do not release a pinned segment, since its data may be about to become live. The caller
+        // releases it again after the unpin.
         let open = table.segments.get(&segment).is_none_or(|it| it.open);
         if !open && table.active != Some(segment) && !table.is_pinned(segment) {
             table.released.insert(segment);
@@ -139,7 +143,7 @@ impl Segments {
                 && !table.released.contains(id)
                 && !segment.open
                 && !table.is_pinned(*id)
-                && covers(&table.requested_truncations, segment)
+                && is_fully_truncated(&table.requested_truncations, segment)
         };
         table
             .segments
@@ -154,7 +158,7 @@ impl Segments {
     /// Counts the dead bytes in sealed Raft log segments that are durably applied (`applied` has
     /// each group's index) but not fully truncated. `live_bytes` returns a segment's live bytes, so
     /// that a few long-queued messages per segment do not hide the rest.
-    pub fn kept_for_followers(
+    pub fn bytes_kept_for_followers(
         &self,
         applied: &BTreeMap<u32, u64>,
         live_bytes: impl Fn(u64) -> u64,
@@ -172,27 +176,28 @@ impl Segments {
             segment.generation == 0
                 && table.active != Some(**id)
                 && done(segment)
-                && !covers(&table.requested_truncations, segment)
+                && !is_fully_truncated(&table.requested_truncations, segment)
         });
         kept.map(|(id, _)| self.0.capacity.saturating_sub(live_bytes(*id)))
             .sum()
     }
 
-    /// All segments that hold records, oldest first.
+    /// Returns a summary of every segment that holds records, oldest first.
     pub fn list(&self) -> Vec<SegmentInfo> {
         let table = self.0.lock();
         let info = |(id, segment): (&u64, &Segment)| SegmentInfo {
             id: *id,
             generation: segment.generation,
             sealed: table.active != Some(*id) && !segment.open,
-            truncated: !table.is_pinned(*id) && covers(&table.requested_truncations, segment),
+            truncated: !table.is_pinned(*id)
+                && is_fully_truncated(&table.requested_truncations, segment),
             last: segment.last.clone(),
         };
         table.segments.iter().map(info).collect()
     }
 
     /// Returns disk usage. Queries the file system, which takes a few microseconds.
-    pub fn disk(&self) -> DiskUsage {
+    pub fn disk_usage(&self) -> DiskUsage {
         self.0.disk_use(&self.0.lock())
     }
 
@@ -206,8 +211,8 @@ impl Segments {
         self.0.lock().other_bytes = bytes;
     }
 
-    /// Recycles released segments and keeps spares ready. Only needed when the log was opened
-    /// without `background`.
+    /// Recycles released segments and creates spare segment files. Only needed when the log was
+    /// opened without `background`.
     pub fn maintain(&self) {
         self.0.maintain();
     }
@@ -216,12 +221,12 @@ impl Segments {
 impl Segment {
     /// Returns the segment's file name.
     pub fn name(&self, id: u64) -> String {
-        collected_name(id, self.generation)
+        segment_file_name(id, self.generation)
     }
 }
 
 /// Returns whether all entries in the segment are truncated.
-fn covers(truncated: &BTreeMap<u32, (u64, u64)>, segment: &Segment) -> bool {
+fn is_fully_truncated(truncated: &BTreeMap<u32, (u64, u64)>, segment: &Segment) -> bool {
     segment
         .last
         .iter()
@@ -243,7 +248,7 @@ impl SegmentTable {
                 && self.segments.get(id).is_some_and(|segment| {
                     segment.generation > 0
                         || active.is_some_and(|active| *id < active)
-                            && covers(&self.durable_truncations, segment)
+                            && is_fully_truncated(&self.durable_truncations, segment)
                 })
         };
         let ids: Vec<u64> = self.released.iter().copied().filter(ready).collect();
@@ -273,8 +278,8 @@ impl SegmentTable {
     /// Returns whether a released segment is waiting for STATE records to be written.
     pub fn needs_state_records(&self) -> bool {
         let waits = |segment: &Segment| {
-            covers(&self.requested_truncations, segment)
-                && !covers(&self.durable_truncations, segment)
+            is_fully_truncated(&self.requested_truncations, segment)
+                && !is_fully_truncated(&self.durable_truncations, segment)
         };
         self.released
             .iter()
@@ -282,14 +287,14 @@ impl SegmentTable {
     }
 }
 
-impl Shared {
+impl SharedSegments {
     pub fn lock(&self) -> MutexGuard<'_, SegmentTable> {
         // The table is changed by assignments that cannot stop half way, so a panic elsewhere
         // leaves it usable.
         self.table.lock()
     }
 
-    /// Wakes the thread that prepares spares.
+    /// Wakes the background thread that prepares spare segment files.
     pub fn wake(&self) {
         if let Some(wake) = &self.wake {
             // A full channel means a wake-up is already pending.
@@ -318,7 +323,7 @@ impl Shared {
             .values()
             .filter(|segment| segment.file.is_some())
             .count()
-            >= OPEN_FILES
+            >= MAX_OPEN_FILES
         {
             table
                 .segments
@@ -331,8 +336,8 @@ impl Shared {
         Ok(Some(file))
     }
 
-    /// See [`Segment::end`].
-    pub fn end(&self, id: u64) -> Option<u64> {
+    /// Returns the end offset of the last batch in segment `id`, if known. See [`Segment::end`].
+    pub fn segment_end(&self, id: u64) -> Option<u64> {
         self.lock()
             .segments
             .get(&id)
@@ -344,7 +349,7 @@ impl Shared {
         self.lock().segments.contains_key(&id)
     }
 
-    /// Space in bytes: (limit, free). Spares are free.
+    /// Returns the log's size limit and free space in bytes. Spare segment files count as free.
     fn space(&self, table: &SegmentTable) -> (u64, u64) {
         let (fs_free, fs_total) = self.disk.space(&self.dir).unwrap_or((0, 0));
         let limit = self
@@ -365,18 +370,18 @@ impl Shared {
         let (limit, free) = self.space(table);
         let used = limit.saturating_sub(free);
         let free_segments = free / self.capacity;
-        let reserve = reserve(limit);
+        let reserve = min_free_bytes(limit);
         DiskUsage {
             limit,
             used,
             free_segments,
-            reserved: (super::spare::RESERVED as u64 + 1) * self.capacity,
-            full: free_segments <= super::spare::RESERVED as u64 || free < reserve,
-            percent: (used.saturating_mul(100) / limit.max(1)).min(100) as u8,
+            reserved: (super::spare::RESERVED_SPARES as u64 + 1) * self.capacity,
+            full: free_segments <= super::spare::RESERVED_SPARES as u64 || free < reserve,
+            used_percent: (used.saturating_mul(100) / limit.max(1)).min(100) as u8,
         }
     }
 
-    /// Counts a flush.
+    /// Adds `bytes` to the total number of bytes flushed.
     pub fn count_flushed(&self, bytes: u64) {
         self.flushed.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -386,12 +391,12 @@ impl DiskUsage {
     /// Bytes that can still be used before the disk counts as full.
     pub fn room_for_mail(&self) -> u64 {
         let free = self.limit.saturating_sub(self.used);
-        free.saturating_sub(self.reserved.max(reserve(self.limit)))
+        free.saturating_sub(self.reserved.max(min_free_bytes(self.limit)))
     }
 }
 
 /// Returns the free bytes below which a disk of `limit` bytes rejects new mail: 5%, within bounds.
-fn reserve(limit: u64) -> u64 {
+fn min_free_bytes(limit: u64) -> u64 {
     (limit / 20)
         .max(RESERVE_BYTES.min(limit / 8))
         .min(RESERVE_BYTES_MAX)
@@ -399,16 +404,16 @@ fn reserve(limit: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::reserve;
+    use super::min_free_bytes;
 
     #[test]
     fn reserve_is_five_percent_within_bounds() {
         let (mib, gib) = (1_u64 << 20, 1_u64 << 30);
-        assert_eq!(reserve(64 * mib), 8 * mib);
-        assert_eq!(reserve(2 * gib), 256 * mib);
-        assert_eq!(reserve(20 * gib), gib);
+        assert_eq!(min_free_bytes(64 * mib), 8 * mib);
+        assert_eq!(min_free_bytes(2 * gib), 256 * mib);
+        assert_eq!(min_free_bytes(20 * gib), gib);
         // A shared 252 GB file system with 7 GB free must not reject mail with 452.
-        assert_eq!(reserve(252 * gib), 2 * gib);
-        assert_eq!(reserve(10 << 40), 2 * gib);
+        assert_eq!(min_free_bytes(252 * gib), 2 * gib);
+        assert_eq!(min_free_bytes(10 << 40), 2 * gib);
     }
 }

@@ -15,7 +15,7 @@ use self::file::SimFile;
 use super::{Disk, DiskFile};
 
 /// Sector size in bytes. A torn sector is cut at a multiple of [`TEAR_GRANULARITY`].
-const SECTOR: usize = 4096;
+const SECTOR_BYTES: usize = 4096;
 const TEAR_GRANULARITY: usize = 512;
 
 /// A simulated disk. Clones share the same state.
@@ -112,7 +112,7 @@ impl SimDisk {
         state.fail_write = None;
     }
 
-    /// The next sync fails with EIO and the pages that it should have written are lost.
+    /// Makes the next sync fail with EIO. The pages that it should have written are lost.
     pub fn fail_next_sync(&self) {
         self.fail_sync_after(0);
     }
@@ -128,7 +128,7 @@ impl SimDisk {
         self.lock().fail_sync.is_none()
     }
 
-    /// The next write fails after half of its bytes.
+    /// Makes the next write fail with `kind` after writing half of its bytes.
     pub fn fail_next_write(&self, kind: io::ErrorKind) {
         self.lock().fail_write = Some(kind);
     }
@@ -150,7 +150,7 @@ impl SimDisk {
         let Some(file) = inode.map(|inode| &mut state.files[inode]) else {
             return false;
         };
-        file.corrupt_sectors.insert(at / SECTOR);
+        file.corrupt_sectors.insert(at / SECTOR_BYTES);
         let byte = file.durable.get_mut(at);
         byte.map(|byte| *byte ^= mask).is_some()
     }
@@ -222,7 +222,7 @@ impl SimDisk {
     }
 
     /// Counts an operation. Returns the state and whether the power fails during this operation.
-    fn step(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
+    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
         let mut state = self.lock();
         if state.down {
             return Err(power_failure());
@@ -232,11 +232,11 @@ impl SimDisk {
         Ok((state, fails))
     }
 
-    fn change(
+    fn apply_dir_change(
         &self,
         check: impl FnOnce(&mut DiskState) -> io::Result<DirChange>,
     ) -> io::Result<()> {
-        let (mut state, fails) = self.step()?;
+        let (mut state, fails) = self.begin_operation()?;
         let change = check(&mut state)?;
         apply(&mut state.names, &change);
         state.pending.push(change);
@@ -254,7 +254,7 @@ impl SimDisk {
 }
 
 impl DiskState {
-    /// splitmix64: small, and good enough to choose what is lost.
+    /// Returns the next splitmix64 random number, used to choose which data a crash loses.
     fn next_random(&mut self) -> u64 {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng_state;
@@ -299,15 +299,15 @@ impl DiskState {
                 file.durable.resize(file.cached.len(), 0);
             }
             for sector in std::mem::take(&mut file.dirty) {
-                let from = (sector * SECTOR).min(file.cached.len());
-                let to = (from + SECTOR)
+                let from = (sector * SECTOR_BYTES).min(file.cached.len());
+                let to = (from + SECTOR_BYTES)
                     .min(file.cached.len())
                     .min(file.durable.len());
                 let keep = match self.next_random() % 8 {
                     0..=3 => 0,
-                    4..=6 => SECTOR,
+                    4..=6 => SECTOR_BYTES,
                     _ => {
-                        (self.next_random() as usize % (SECTOR / TEAR_GRANULARITY))
+                        (self.next_random() as usize % (SECTOR_BYTES / TEAR_GRANULARITY))
                             * TEAR_GRANULARITY
                     }
                 };
@@ -334,14 +334,15 @@ impl Inode {
             self.cached.resize(end, 0);
         }
         self.cached[at..end].copy_from_slice(bytes);
-        self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
+        self.dirty
+            .extend(at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
     }
 
     fn sync(&mut self) {
         self.durable.resize(self.cached.len(), 0);
         for sector in std::mem::take(&mut self.dirty) {
-            let from = (sector * SECTOR).min(self.cached.len());
-            let to = (from + SECTOR).min(self.cached.len());
+            let from = (sector * SECTOR_BYTES).min(self.cached.len());
+            let to = (from + SECTOR_BYTES).min(self.cached.len());
             self.durable[from..to].copy_from_slice(&self.cached[from..to]);
         }
     }
@@ -353,8 +354,8 @@ impl Inode {
             .corrupt_sectors
             .extract_if(.., |sector| !dirty.contains(sector));
         for sector in clean.collect::<Vec<_>>() {
-            let from = sector * SECTOR;
-            let to = (from + SECTOR)
+            let from = sector * SECTOR_BYTES;
+            let to = (from + SECTOR_BYTES)
                 .min(self.cached.len())
                 .min(self.durable.len());
             if from < to {
@@ -394,7 +395,7 @@ fn power_failure() -> io::Error {
 impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut inode = 0;
-        self.change(|state| {
+        self.apply_dir_change(|state| {
             if state.names.contains_key(path) {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
@@ -406,7 +407,7 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let (state, _) = self.step()?;
+        let (state, _) = self.begin_operation()?;
         let inode = state
             .names
             .get(path)
@@ -417,14 +418,14 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change(|state| match state.names.contains_key(from) {
+        self.apply_dir_change(|state| match state.names.contains_key(from) {
             true => Ok(DirChange::Rename(from.to_owned(), to.to_owned())),
             false => Err(io::ErrorKind::NotFound.into()),
         })
     }
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
-        self.change(|state| match state.names.contains_key(path) {
+        self.apply_dir_change(|state| match state.names.contains_key(path) {
             true => Ok(DirChange::Unlink(path.to_owned())),
             false => Err(io::ErrorKind::NotFound.into()),
         })
@@ -435,13 +436,14 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, _path: &Path) -> io::Result<()> {
-        let (mut state, fails) = self.step()?;
+        let (mut state, fails) = self.begin_operation()?;
         if fails {
             return state.fail();
         }
         let changes = std::mem::take(&mut state.pending);
         if state.fails_this_sync() {
-            // fsyncgate for directories: the changes stay visible, but their durability is unknown.
+            // Simulate a failed directory fsync: the changes stay visible, but their durability is
+            // unknown.
             drop(changes);
             return Err(io::Error::other("input/output error"));
         }
@@ -450,7 +452,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let (state, _) = self.step()?;
+        let (state, _) = self.begin_operation()?;
         let here = state
             .names
             .keys()

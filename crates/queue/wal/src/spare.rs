@@ -9,19 +9,20 @@ use std::time::{Duration, Instant};
 
 use super::DiskFile;
 use super::disk::write_zeros;
-use super::place::WritePriority;
-use super::segments::{SegmentTable, Shared};
+use super::placement::WritePriority;
+use super::segments::{SegmentTable, SharedSegments};
 
-/// Spares reserved for the garbage collector and for STATE records, which release segments. Each
-/// collection takes at most one and frees one, so a full disk cannot block collection.
+/// Number of spare segment files reserved for the garbage collector and for the STATE records that
+/// allow segments to be recycled. Each collection takes at most one and frees one, so a full disk
+/// cannot block collection.
 const RESERVED_FOR_GC: usize = 1;
-/// Spares that new mail must not take: two are for urgent tasks, because settling and granting is
-/// what frees space.
-pub(super) const RESERVED: usize = 2 + RESERVED_FOR_GC;
-/// Spares that are kept ready: the reserved ones and the next.
-const READY: usize = RESERVED + 1;
-/// Maximum number of spares. Further recycled segments are deleted, returning space to the file
-/// system after a burst.
+/// Number of spare segment files that new mail must not use. Two are for urgent writes, because
+/// granting leases and settling items is what frees space.
+pub(super) const RESERVED_SPARES: usize = 2 + RESERVED_FOR_GC;
+/// Number of spare segment files kept ready: the reserved ones plus one for the next segment.
+const READY_SPARES: usize = RESERVED_SPARES + 1;
+/// Maximum number of spare segment files. Further recycled segments are deleted, returning space to
+/// the file system after a burst.
 const MAX_SPARES: u64 = 16;
 /// Spares are zero-filled only while the flush rate is below this many bytes per second. Filling
 /// doubles the writes: at 27 MB/s it cost 13% of a node's CPU time, and recycled segments made it
@@ -30,39 +31,40 @@ const MAX_SPARES: u64 = 16;
 const QUIET_BYTES_PER_SECOND: u64 = 5_000_000;
 /// Bytes zero-filled between checks for a waiting writer.
 const FILL_CHUNK_BYTES: u64 = 1 << 20;
-/// Maximum sleep of the background thread that prepares spares.
-const IDLE: Duration = Duration::from_secs(1);
-/// How long the writer waits for a spare that is being filled: some pieces of [`FILL_CHUNK_BYTES`]
-/// on a slow disk.
-const RETURN_WAIT: Duration = Duration::from_secs(2);
+/// Maximum sleep time of the background thread that prepares spare segment files.
+const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
+/// How long the log writer waits for a spare segment file that is being zero-filled. Enough for a
+/// few writes of [`FILL_CHUNK_BYTES`] on a slow disk.
+const FILL_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A file that may become a segment.
+/// A preallocated file that can become a log segment.
 #[derive(Debug)]
-pub(super) struct Spare {
+pub(super) struct SpareSegment {
     pub name: String,
     pub file: Arc<dyn DiskFile>,
-    /// All its blocks were written once, so that a flush costs no journal commit.
+    /// Whether every block of the file has been written once, so that a flush needs no file system
+    /// journal commit.
     pub filled: bool,
 }
 
 /// The pool of spare segment files.
 #[derive(Debug, Default)]
-pub(super) struct Spares {
-    pub ready: Vec<Spare>,
+pub(super) struct SparePool {
+    pub ready: Vec<SpareSegment>,
     pub filling: bool,
     /// Whether the writer is waiting for the spare being zero-filled.
     pub writer_waiting: bool,
     pub next_name: u64,
 }
 
-impl Spares {
-    /// Spare files, the one that is being filled included.
+impl SparePool {
+    /// Returns the number of spare segment files, including one that is being zero-filled.
     pub fn count(&self) -> usize {
         self.ready.len() + usize::from(self.filling)
     }
 
     /// Returns a unique spare file name, ending in `.r` if the file's blocks are already written.
-    pub fn name(&mut self, filled: bool) -> String {
+    pub fn next_file_name(&mut self, filled: bool) -> String {
         self.next_name += 1;
         format!(
             "spare-{:016}.{}",
@@ -71,7 +73,7 @@ impl Spares {
         )
     }
 
-    fn take(&mut self) -> Option<Spare> {
+    fn take(&mut self) -> Option<SpareSegment> {
         let at = self
             .ready
             .iter()
@@ -81,29 +83,30 @@ impl Spares {
     }
 }
 
-/// Parses a spare's file name into its number and whether it is filled.
+/// Parses the name of a spare segment file into its number and whether its blocks are already
+/// written.
 pub(super) fn parse_name(name: &str) -> Option<(u64, bool)> {
     let (digits, kind) = name.strip_prefix("spare-")?.split_once('.')?;
     Some((digits.parse().ok()?, kind == "r"))
 }
 
-impl Shared {
-    /// Takes a spare, and returns whether it was a reserved one. Only writes that free space may
-    /// take those.
-    pub fn take_spare(&self, rank: WritePriority) -> io::Result<Option<(Spare, bool)>> {
+impl SharedSegments {
+    /// Takes a spare segment file and returns it with a flag that is `true` if it was a reserved
+    /// one. Only writes that free space may take reserved files.
+    pub fn take_spare(&self, priority: WritePriority) -> io::Result<Option<(SpareSegment, bool)>> {
         let mut table = self.lock();
-        if table.spares.count() <= RESERVED {
+        if table.spares.count() <= RESERVED_SPARES {
             drop(table);
             self.recycle()?;
-            self.grow(READY)?;
+            self.create_spares(READY_SPARES)?;
             table = self.lock();
         }
-        let min_remaining = match rank {
-            WritePriority::Normal => RESERVED,
+        let min_remaining = match priority {
+            WritePriority::Normal => RESERVED_SPARES,
             WritePriority::Urgent => RESERVED_FOR_GC,
             WritePriority::State | WritePriority::Collection => 0,
         };
-        let enough = table.spares.count() > RESERVED;
+        let enough = table.spares.count() > RESERVED_SPARES;
         if table.spares.count() <= min_remaining {
             return Ok(None);
         }
@@ -112,7 +115,7 @@ impl Shared {
             self.spare_returned.wait_while_for(
                 &mut table,
                 |table| table.spares.filling,
-                RETURN_WAIT,
+                FILL_WAIT_TIMEOUT,
             );
         }
         let spare = table.spares.take();
@@ -121,14 +124,17 @@ impl Shared {
         Ok(spare.map(|spare| (spare, !enough)))
     }
 
-    /// Returns whether all reserved spares are available.
+    /// Returns whether all spare segment files reserved for a full disk are available.
     pub fn has_full_reserve(&self) -> bool {
-        self.lock().spares.count() >= RESERVED
+        self.lock().spares.count() >= RESERVED_SPARES
     }
 
-    /// Recycles and keeps spares ready; a failing disk is remembered for the writer.
+    /// Recycles released segments and creates spare segment files. A disk error is stored and
+    /// returned by the next write.
     pub fn maintain(&self) {
-        let done = self.recycle().and_then(|()| self.grow(READY));
+        let done = self
+            .recycle()
+            .and_then(|()| self.create_spares(READY_SPARES));
         if let Err(error) = done {
             self.lock().failed.get_or_insert(error);
         }
@@ -139,7 +145,7 @@ impl Shared {
         let mut table = self.lock();
         let gone = table.take_recyclable();
         let most = (self.disk_use(&table).limit / 20 / self.capacity)
-            .clamp(READY as u64, MAX_SPARES) as usize;
+            .clamp(READY_SPARES as u64, MAX_SPARES) as usize;
         let mut surplus = Vec::new();
         while table.spares.ready.len() > most {
             surplus.extend(table.spares.ready.pop());
@@ -148,7 +154,7 @@ impl Shared {
         let names: Vec<String> = gone
             .iter()
             .take(room)
-            .map(|_| table.spares.name(true))
+            .map(|_| table.spares.next_file_name(true))
             .collect();
         drop(table);
         if gone.is_empty() && surplus.is_empty() {
@@ -158,18 +164,20 @@ impl Shared {
         for (at, old) in gone.iter().enumerate() {
             let path = self.path(old);
             let file = match self.disk.open(&path) {
-                // Already deleted externally, which is fine.
+                // The segment file was already deleted by something else, so there is nothing to
+                // recycle.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            // A file of another size was made under another configuration.
+            // Reuse only files of the current segment size. Others were created under an earlier
+            // config.
             let name = names
                 .get(at)
                 .filter(|_| file.size().is_ok_and(|size| size == self.capacity));
             match name {
                 Some(name) => {
                     self.disk.rename(&path, &self.path(name))?;
-                    recycled.push(Spare {
+                    recycled.push(SpareSegment {
                         name: name.clone(),
                         file,
                         filled: true,
@@ -188,14 +196,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Creates spares until there are `target`. Running out of space is not an error.
-    pub fn grow(&self, target: usize) -> io::Result<()> {
+    /// Creates spare segment files until there are `target`. Running out of space is not an error.
+    pub fn create_spares(&self, target: usize) -> io::Result<()> {
         loop {
             let mut table = self.lock();
             if table.spares.count() >= target || !self.may_grow(&table) {
                 return Ok(());
             }
-            let name = table.spares.name(false);
+            let name = table.spares.next_file_name(false);
             drop(table);
             let path = self.path(&name);
             let made = self.disk.create(&path).and_then(|file| {
@@ -205,7 +213,7 @@ impl Shared {
                 Ok(file)
             });
             match made {
-                Ok(file) => self.lock().spares.ready.push(Spare {
+                Ok(file) => self.lock().spares.ready.push(SpareSegment {
                     name,
                     file,
                     filled: false,
@@ -221,7 +229,7 @@ impl Shared {
         }
     }
 
-    /// Fills one spare with zeros while the disk is quiet.
+    /// Fills one spare segment file with zeros, stopping early if the disk becomes busy.
     fn fill_one(&self) -> io::Result<()> {
         let mut table = self.lock();
         let Some(at) = table.spares.ready.iter().position(|spare| !spare.filled) else {
@@ -229,7 +237,7 @@ impl Shared {
         };
         let mut spare = table.spares.ready.remove(at);
         table.spares.filling = true;
-        let name = table.spares.name(true);
+        let name = table.spares.next_file_name(true);
         drop(table);
         let filled = self.fill(&spare, &name);
         if let Ok(true) = filled {
@@ -246,7 +254,7 @@ impl Shared {
 
     /// Zero-fills a spare. Returns `false` if interrupted because the disk is busy or the writer
     /// needs the spare.
-    fn fill(&self, spare: &Spare, name: &str) -> io::Result<bool> {
+    fn fill(&self, spare: &SpareSegment, name: &str) -> io::Result<bool> {
         let mut at = 0;
         while at < self.capacity {
             let (began, before) = (Instant::now(), self.flushed.load(Ordering::Relaxed));
@@ -282,13 +290,14 @@ pub(super) fn is_no_space(error: &io::Error) -> bool {
     )
 }
 
-/// Runs the background thread that prepares spares, until the last log handle is dropped.
-pub(super) fn prepare(shared: Weak<Shared>, woken: Receiver<()>) {
+/// Runs the background thread that prepares spare segment files, until the last log handle is
+/// dropped.
+pub(super) fn run_spare_thread(shared: Weak<SharedSegments>, woken: Receiver<()>) {
     loop {
         let Some(log) = shared.upgrade() else { return };
         log.maintain();
         let mut quiet = false;
-        if log.lock().failed.is_none() && Shared::needs_filling(&log.lock()) {
+        if log.lock().failed.is_none() && SharedSegments::needs_filling(&log.lock()) {
             let before = log.flushed.load(Ordering::Relaxed);
             std::thread::sleep(QUIET_WINDOW);
             let flushed = log.flushed.load(Ordering::Relaxed) - before;
@@ -297,9 +306,9 @@ pub(super) fn prepare(shared: Weak<Shared>, woken: Receiver<()>) {
                 log.lock().failed.get_or_insert(error);
             }
         }
-        let more = quiet && Shared::needs_filling(&log.lock());
+        let more = quiet && SharedSegments::needs_filling(&log.lock());
         drop(log);
-        if !more && woken.recv_timeout(IDLE) == Err(RecvTimeoutError::Disconnected) {
+        if !more && woken.recv_timeout(MAX_IDLE_SLEEP) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
     }

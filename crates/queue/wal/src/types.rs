@@ -49,7 +49,7 @@ pub struct HardState {
 pub struct WriteTask {
     /// Raft group.
     pub group: u32,
-    /// Number of the `Ready`; comes back in [`CompletedWrite`].
+    /// Sequence number of the Raft `Ready`. It is returned in [`CompletedWrite`].
     pub number: u64,
     /// Entries in rising order; the first may lie below the last one written, which then truncates
     /// the suffix.
@@ -59,8 +59,8 @@ pub struct WriteTask {
     /// (index, term) of a snapshot to install before the entries. The group's log is emptied and
     /// continues after it.
     pub reset: Option<(u64, u64)>,
-    /// Whether the entries only settle items, grant leases or maintain lease sessions. Such a task
-    /// may use the two reserved segments.
+    /// Whether the entries only settle items, grant leases or maintain lease sessions. Such writes
+    /// free space, so they may use the two segments reserved for a full disk.
     pub urgent: bool,
 }
 
@@ -83,9 +83,9 @@ pub struct Location {
 pub struct CompletedWrite {
     /// Raft group of the task.
     pub group: u32,
-    /// Number of the task.
+    /// The `number` of the completed write task.
     pub number: u64,
-    /// Index and place of every entry of the task, in order.
+    /// Raft index and on-disk location of each entry of the task, in order.
     pub locations: Vec<(u64, Location)>,
 }
 
@@ -117,13 +117,13 @@ pub struct DamagedEntry {
     pub location: Location,
     /// Whether the record is a relocated copy of the entry's data rather than part of the group's
     /// log.
-    pub copy: bool,
+    pub is_copy: bool,
 }
 
 /// Recovered state of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredGroup {
-    /// Term, vote and commit.
+    /// The group's Raft term, vote and commit index.
     pub hard_state: HardState,
     /// Index and term of the last truncated entry. `entries` starts right after it.
     pub truncated: (u64, u64),
@@ -175,7 +175,7 @@ pub struct RelocatedEntry {
     pub term: u64,
     /// Digest of `data`.
     pub digest: message::Digest,
-    /// The entry's data, whole.
+    /// The entry's complete data.
     pub data: Bytes,
 }
 
@@ -186,7 +186,7 @@ pub struct DiskUsage {
     pub limit: u64,
     /// Used bytes, excluding spare segments.
     pub used: u64,
-    /// Spare segments and those that could still be made.
+    /// Number of free segments: existing spare files plus those that there is space to create.
     pub free_segments: u64,
     /// Free bytes unavailable to mail: the segments reserved for writes that free space, plus the
     /// unusable end of the last one.
@@ -194,8 +194,8 @@ pub struct DiskUsage {
     /// Whether new mail must be rejected, because only the reserved segments are free or free space
     /// is below the reserve.
     pub full: bool,
-    /// `used` of `limit`, percent, 0 to 100.
-    pub percent: u8,
+    /// `used` as a percentage of `limit`, from 0 to 100.
+    pub used_percent: u8,
 }
 
 /// Summary of a segment, for the code that tracks live data.
@@ -206,12 +206,12 @@ pub struct SegmentInfo {
     /// 0 if written by the Raft log. For a garbage collector segment, how many times its data has
     /// been copied.
     pub generation: u32,
-    /// Nothing more will be written into it.
+    /// Whether the segment is closed to further writes.
     pub sealed: bool,
-    /// All its entries are truncated in every group, and no copy into it waits for the state's
-    /// flush.
+    /// Whether all entries in the segment are truncated in every group, and the segment is not
+    /// pinned for copies that the durable state does not reference yet.
     pub truncated: bool,
-    /// Highest index of each group in it, overwritten entries included.
+    /// Highest entry index in the segment for each Raft group, including overwritten entries.
     pub last: BTreeMap<u32, u64>,
 }
 
@@ -228,9 +228,9 @@ pub struct LogConfig {
     pub incarnation: u128,
     /// Size of a segment file, bytes; raised to hold one entry of `max_entry_bytes`.
     pub segment_bytes: u64,
-    /// The most that the log may use of its disk, bytes; None = the file system's size.
+    /// Maximum bytes of disk space that the log may use. `None` means the file system's size.
     pub disk_bytes: Option<u64>,
-    /// Largest context and data of one entry together, bytes.
+    /// Maximum combined size of one entry's context and data, in bytes.
     pub max_entry_bytes: u32,
     /// A batch is flushed when it is this long, bytes; one entry may exceed it.
     pub batch_bytes: usize,
@@ -248,12 +248,12 @@ pub struct LogConfig {
 impl LogConfig {
     /// Default size of a segment file.
     pub const SEGMENT_BYTES: u64 = 64 << 20;
-    /// A body chunk of 1 MiB and a command of 256 KiB.
+    /// Default maximum entry size in bytes: a 1 MiB body chunk plus a 256 KiB command.
     pub const MAX_ENTRY_BYTES: u32 = (1 << 20) + (256 << 10);
     /// Default batch size. Disks reach full bandwidth at 1 to 4 MiB per flush.
     pub const BATCH_BYTES: usize = 4 << 20;
 
-    /// The defaults for a store.
+    /// Returns the default config for the given cluster and store incarnation.
     pub fn new(cluster_id: ClusterId, incarnation: u128) -> Self {
         Self {
             cluster_id,

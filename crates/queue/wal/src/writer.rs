@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::batch::{Batch, GroupState};
-use super::place::{ActiveSegment, PlacementError, WritePriority};
+use super::placement::{ActiveSegment, PlacementError, WritePriority};
 use super::planted::{Mutation, planted};
-use super::record::{HARD_STATE_PAYLOAD, Position, STATE_PAYLOAD};
+use super::record::{HARD_STATE_PAYLOAD_BYTES, Position, STATE_PAYLOAD_BYTES};
 use super::spare::is_no_space;
 use super::{
     CollectedWriter, CompletedWrite, Entry, HardState, Location, LogConfig, Segments, WriteError,
@@ -33,17 +33,17 @@ pub struct LogWriter {
     pub(super) next_batch: u64,
     /// Everything before this position is durable.
     pub(super) durable: Position,
-    /// Whether no later batch records yet that the last batch is durable.
-    pub(super) unmarked: bool,
+    /// Whether the last batch still needs a later batch to record that it is durable.
+    pub(super) needs_durable_mark: bool,
     pub(super) batch: Batch,
     pub(super) last_flush: Instant,
-    /// Set by the first failure; nothing is written any more.
+    /// Set after the first disk failure. All later writes fail.
     pub(super) poisoned: bool,
 }
 
 /// Status of the tasks in one `write` call.
 #[derive(Default)]
-struct Progress {
+struct WriteProgress {
     done: Vec<CompletedWrite>,
     /// Tasks fully added to the unflushed batch, with their positions in the input.
     buffered: Vec<(usize, CompletedWrite)>,
@@ -57,7 +57,7 @@ impl LogWriter {
     /// [`WriteError::Fatal`], every call fails.
     pub fn write(&mut self, tasks: &[WriteTask]) -> Result<Vec<CompletedWrite>, WriteError> {
         self.check_alive()?;
-        let mut progress = Progress::default();
+        let mut progress = WriteProgress::default();
         self.begin_batch();
         for (at, task) in tasks.iter().enumerate() {
             if progress.blocked.contains(&task.group) {
@@ -77,7 +77,7 @@ impl LogWriter {
             Ok(()) | Err(PlacementError::NoSpace) => {}
             Err(PlacementError::Fatal(error)) => return Err(self.poison(error)),
         }
-        let Progress {
+        let WriteProgress {
             done,
             mut unwritten,
             ..
@@ -106,11 +106,11 @@ impl LogWriter {
     ) -> Result<Vec<Location>, WriteError> {
         self.check_alive()?;
         self.begin_batch();
-        let mut progress = Progress::default();
+        let mut progress = WriteProgress::default();
         let mut locations = Vec::with_capacity(bodies.len());
         let mut add = |writer: &mut LogWriter, index: u64, data: &Bytes| {
             writer.make_room_for(data.len(), WritePriority::Normal, &mut progress)?;
-            locations.push(writer.batch.relocated(group, index, data));
+            locations.push(writer.batch.add_relocated(group, index, data));
             Ok(())
         };
         let mut outcome = bodies
@@ -146,28 +146,37 @@ impl LogWriter {
     pub fn mark_durable(&mut self) -> Result<(), WriteError> {
         self.check_alive()?;
         let wants_state = self.segments.0.lock().needs_state_records();
-        if self.active.as_ref().is_none_or(|active| active.fresh) || !(self.unmarked || wants_state)
+        if self
+            .active
+            .as_ref()
+            .is_none_or(|active| active.header_pending)
+            || !(self.needs_durable_mark || wants_state)
         {
             return Ok(());
         }
         self.begin_batch();
-        let rank = if wants_state {
+        let priority = if wants_state {
             WritePriority::State
         } else {
             WritePriority::Urgent
         };
-        if !wants_state && !self.fits(0, rank) {
-            // The next segment's header will record the durable position.
+        if !wants_state && !self.fits(0, priority) {
+            // No room for a durability marker here. The next segment's header will record the
+            // durable position instead.
             return Ok(());
         }
-        // A full disk may wait for these STATE records, so they may take a reserved segment.
-        let added = self.make_room(0, rank).map(|()| self.batch.mark());
-        match added.and_then(|()| self.flush(&mut Progress::default())) {
+        // On a full disk, recycling may depend on these STATE records, so they may use a reserved
+        // segment.
+        let added = self
+            .make_room(0, priority)
+            .map(|()| self.batch.add_durable_mark());
+        match added.and_then(|()| self.flush(&mut WriteProgress::default())) {
             Ok(()) => {
-                self.unmarked = false;
+                self.needs_durable_mark = false;
                 Ok(())
             }
-            // The next batch will record the durable position.
+            // No space for the durability marker. The next batch will record the durable position
+            // instead.
             Err(PlacementError::NoSpace) => Ok(()),
             Err(PlacementError::Fatal(error)) => Err(self.poison(error)),
         }
@@ -177,15 +186,15 @@ impl LogWriter {
     ///
     /// # Errors
     /// [`WriteError::NoSpace`] without tasks, or [`WriteError::Fatal`].
-    pub fn begin(&mut self) -> Result<(), WriteError> {
+    pub fn initialize(&mut self) -> Result<(), WriteError> {
         self.check_alive()?;
         if self.active.is_some() {
             return Ok(());
         }
         self.begin_batch();
-        let mut progress = Progress::default();
+        let mut progress = WriteProgress::default();
         let begun = self.make_room(0, WritePriority::Urgent).and_then(|()| {
-            self.batch.mark();
+            self.batch.add_durable_mark();
             self.flush(&mut progress)
         });
         match begun {
@@ -200,7 +209,7 @@ impl LogWriter {
 
     /// Sets the truncation point (index, term) of `group`. Snapshots set it past the last entry,
     /// which empties the group's log.
-    pub fn set_group_state(&mut self, group: u32, truncated: (u64, u64)) {
+    pub fn set_truncation_point(&mut self, group: u32, truncated: (u64, u64)) {
         self.segments.set_truncated(group, truncated);
     }
 
@@ -234,15 +243,15 @@ impl LogWriter {
         &mut self,
         at: usize,
         task: &WriteTask,
-        progress: &mut Progress,
+        progress: &mut WriteProgress,
     ) -> Result<(), PlacementError> {
-        self.adopt_truncation(task, progress)?;
+        self.persist_truncation(task, progress)?;
         if let Some(snapshot) = task.reset {
-            self.make_room_for(STATE_PAYLOAD, WritePriority::Urgent, progress)?;
+            self.make_room_for(STATE_PAYLOAD_BYTES, WritePriority::Urgent, progress)?;
             let state = self.state_in_batch(task.group);
             state.reset(snapshot);
             let state = *state;
-            self.batch.state(task.group, &state);
+            self.batch.add_state(task.group, &state);
             self.segments.set_truncated(task.group, snapshot);
         }
         if let Some(wanted) = task.hard_state {
@@ -271,7 +280,7 @@ impl LogWriter {
             }
             self.make_room_for(len, WritePriority::for_task(task), progress)?;
             self.check_order(task.group, entry)?;
-            locations.push((entry.index, self.batch.entry(task.group, entry)));
+            locations.push((entry.index, self.batch.add_entry(task.group, entry)));
             self.state_in_batch(task.group).last = entry.index;
         }
         if let Some(wanted) = task.hard_state {
@@ -296,10 +305,14 @@ impl LogWriter {
         &mut self,
         task: &WriteTask,
         state: HardState,
-        progress: &mut Progress,
+        progress: &mut WriteProgress,
     ) -> Result<(), PlacementError> {
-        self.make_room_for(HARD_STATE_PAYLOAD, WritePriority::for_task(task), progress)?;
-        self.batch.hard_state(task.group, state);
+        self.make_room_for(
+            HARD_STATE_PAYLOAD_BYTES,
+            WritePriority::for_task(task),
+            progress,
+        )?;
+        self.batch.add_hard_state(task.group, state);
         self.state_in_batch(task.group).hard_state = state;
         Ok(())
     }
@@ -308,7 +321,7 @@ impl LogWriter {
     /// written.
     fn state_in_batch(&mut self, group: u32) -> &mut GroupState {
         let state = self.groups.entry(group).or_default();
-        self.batch.before.entry(group).or_insert(*state);
+        self.batch.previous_states.entry(group).or_insert(*state);
         state
     }
 
@@ -330,10 +343,10 @@ impl LogWriter {
 
     /// Persists a truncation past the last entry (a new group starting from a snapshot) before any
     /// later entries.
-    fn adopt_truncation(
+    fn persist_truncation(
         &mut self,
         task: &WriteTask,
-        progress: &mut Progress,
+        progress: &mut WriteProgress,
     ) -> Result<(), PlacementError> {
         let wanted = self
             .segments
@@ -351,11 +364,11 @@ impl LogWriter {
                 .unwrap_or_default()
                 .last
         {
-            self.make_room_for(STATE_PAYLOAD, WritePriority::for_task(task), progress)?;
+            self.make_room_for(STATE_PAYLOAD_BYTES, WritePriority::for_task(task), progress)?;
             let state = self.state_in_batch(task.group);
             state.apply_truncation(wanted);
             let state = *state;
-            self.batch.state(task.group, &state);
+            self.batch.add_state(task.group, &state);
         }
         Ok(())
     }
@@ -363,19 +376,19 @@ impl LogWriter {
     fn make_room_for(
         &mut self,
         payload: usize,
-        rank: WritePriority,
-        progress: &mut Progress,
+        priority: WritePriority,
+        progress: &mut WriteProgress,
     ) -> Result<(), PlacementError> {
         let full =
             self.batch.len_with(payload) > self.config.batch_bytes as u64 && !self.batch.is_empty();
-        if full || !self.fits(payload, rank) {
+        if full || !self.fits(payload, priority) {
             self.flush(progress)?;
         }
-        self.make_room(payload, rank)
+        self.make_room(payload, priority)
     }
 
     /// Writes the batch with one `pwrite` and one `fdatasync`, then starts a new batch.
-    fn flush(&mut self, progress: &mut Progress) -> Result<(), PlacementError> {
+    fn flush(&mut self, progress: &mut WriteProgress) -> Result<(), PlacementError> {
         let Some(active) = self.active.as_mut().filter(|_| !self.batch.is_empty()) else {
             progress
                 .done
@@ -393,7 +406,7 @@ impl LogWriter {
                 progress.unwritten.push(at);
                 progress.blocked.insert(written.group);
             }
-            self.groups.append(&mut self.batch.before);
+            self.groups.append(&mut self.batch.previous_states);
             self.begin_batch();
             return Err(PlacementError::NoSpace);
         }
@@ -403,21 +416,21 @@ impl LogWriter {
         active.tail = start + bytes.len() as u64;
         self.segments.0.count_flushed(bytes.len() as u64);
         self.durable = (active.id, active.tail);
-        let freshly = mem::take(&mut active.fresh);
+        let freshly = mem::take(&mut active.header_pending);
         let id = active.id;
         self.next_batch += 1;
-        self.unmarked = true;
+        self.needs_durable_mark = true;
         self.last_flush = Instant::now();
         progress
             .done
             .extend(progress.buffered.drain(..).map(|(_, written)| written));
-        self.publish(id, freshly);
+        self.update_segment_table(id, freshly);
         self.begin_batch();
         Ok(())
     }
 
     /// Updates the shared segment table after a flush.
-    fn publish(&mut self, id: u64, head: bool) {
+    fn update_segment_table(&mut self, id: u64, head: bool) {
         let mut table = self.segments.0.lock();
         table.active_durable = true;
         for (group, truncated) in &self.batch.truncated {
@@ -426,7 +439,7 @@ impl LogWriter {
         }
         if let Some(segment) = table.segments.get_mut(&id) {
             segment.end = Some(self.durable.1);
-            for (group, index) in &self.batch.last {
+            for (group, index) in &self.batch.last_indexes {
                 let last = segment.last.entry(*group).or_default();
                 *last = (*last).max(*index);
             }

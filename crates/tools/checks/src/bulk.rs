@@ -1,4 +1,5 @@
-//! The bulk-sender rules of Gmail, Yahoo and Microsoft, as far as a message shows them.
+//! Checks the bulk-sender requirements of Gmail, Yahoo and Microsoft that can be verified from a
+//! message alone.
 
 use auth::dkim::Inspection;
 
@@ -20,7 +21,7 @@ fn is_bulk(message: &Message<'_>) -> bool {
         || ["List-Id", LINK, POST].iter().any(|name| message.has(name))
 }
 
-pub(crate) fn unsubscribe(message: &Message<'_>, signatures: &[Inspection]) -> Finding {
+pub(crate) fn check_unsubscribe(message: &Message<'_>, signatures: &[Inspection]) -> Finding {
     let remedy = "Gmail and Yahoo require one-click unsubscribe (RFC 8058) in marketing and \
         subscribed mail from bulk senders. Send List-Unsubscribe: <https://...> and \
         List-Unsubscribe-Post: List-Unsubscribe=One-Click.";
@@ -54,7 +55,7 @@ pub(crate) fn unsubscribe(message: &Message<'_>, signatures: &[Inspection]) -> F
     UNSUBSCRIBE.pass("one-click unsubscribe is offered and signed")
 }
 
-pub(crate) fn authentication(message: &Message<'_>, signatures: &[Inspection]) -> Finding {
+pub(crate) fn check_authentication(message: &Message<'_>, signatures: &[Inspection]) -> Finding {
     if signatures.iter().any(|one| one.fault.is_none()) {
         return BULK.pass("signed as required; SPF and DMARC records are not checked here");
     }

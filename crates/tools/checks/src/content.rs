@@ -23,7 +23,7 @@ const CLIPPING_BYTES: usize = 102 * 1024;
 /// Fields in which mail clients decode encoded words (RFC 2047).
 const DISPLAYED_FIELDS: [&str; 5] = ["Subject", "From", "To", "Cc", "Reply-To"];
 
-pub(crate) fn structure(message: &Message<'_>, parts: Option<&Parts>) -> Vec<Finding> {
+pub(crate) fn check_structure(message: &Message<'_>, parts: Option<&Parts>) -> Vec<Finding> {
     let Some(parts) = parts else {
         return vec![STRUCTURE.error(
             "the structure is ambiguous or too complex, so the parts were not checked",
@@ -48,7 +48,11 @@ pub(crate) fn structure(message: &Message<'_>, parts: Option<&Parts>) -> Vec<Fin
 }
 
 pub(crate) fn encoding(message: &Message<'_>, parts: &[Part]) -> Vec<Finding> {
-    let mut problems: Vec<Finding> = message.fields.iter().filter_map(raw_field).collect();
+    let mut problems: Vec<Finding> = message
+        .fields
+        .iter()
+        .filter_map(check_non_ascii_field)
+        .collect();
     for name in DISPLAYED_FIELDS {
         let value = message.value(name).unwrap_or_default();
         let mut words = value.split([' ', '"']);
@@ -61,13 +65,13 @@ pub(crate) fn encoding(message: &Message<'_>, parts: &[Part]) -> Vec<Finding> {
     }
     for (index, part) in parts.iter().enumerate() {
         let name = format!("part {} ({})", index + 1, quote(&part.media_type));
-        problems.extend(transfer_encoding(&name, part));
+        problems.extend(check_transfer_encoding(&name, part));
         problems.extend(charset(&name, part));
     }
     ENCODING.summarize(problems, "no errors in encodings or character sets")
 }
 
-fn raw_field(field: &Field<'_>) -> Option<Finding> {
+fn check_non_ascii_field(field: &Field<'_>) -> Option<Finding> {
     if field.value.is_ascii() {
         return None;
     }
@@ -119,7 +123,7 @@ fn decode(part: &Part) -> Option<Cow<'_, [u8]>> {
     }
 }
 
-fn transfer_encoding(name: &str, part: &Part) -> Option<Finding> {
+fn check_transfer_encoding(name: &str, part: &Part) -> Option<Finding> {
     let remedy = "Encode the part as quoted-printable or base64, and name that encoding in its \
         Content-Transfer-Encoding.";
     let declared = part.transfer_encoding.as_str();
@@ -141,7 +145,7 @@ fn charset(name: &str, part: &Part) -> Option<Finding> {
     let remedy = "Write the text in UTF-8, and declare charset=utf-8 in its Content-Type.";
     let bytes = decode(part)?;
     let label = match part.charset.as_deref() {
-        // An attached file is saved, not displayed.
+        // An attachment needs no charset, because it is saved rather than displayed.
         None if part.is_attachment => return None,
         None | Some("us-ascii" | "ascii") => {
             let text = format!("{name} is not ASCII, but declares no other character set");
@@ -166,7 +170,7 @@ fn is_displayed(part: &Part, media_type: &str) -> bool {
     !part.is_attachment && part.media_type == media_type
 }
 
-pub(crate) fn text_part(parts: &[Part]) -> Option<Finding> {
+pub(crate) fn check_text_part(parts: &[Part]) -> Option<Finding> {
     if !parts.iter().any(|part| is_displayed(part, "text/html")) {
         return None;
     }
@@ -181,7 +185,7 @@ pub(crate) fn text_part(parts: &[Part]) -> Option<Finding> {
     ))
 }
 
-pub(crate) fn clipping(parts: &[Part]) -> Option<Finding> {
+pub(crate) fn check_clipping(parts: &[Part]) -> Option<Finding> {
     let total = |media_type: &str| {
         let displayed = parts.iter().filter(|part| is_displayed(part, media_type));
         let sizes = displayed.map(|part| decode(part).map_or(part.body.len(), |body| body.len()));

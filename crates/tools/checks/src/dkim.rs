@@ -23,7 +23,7 @@ const IMPORTANT_FIELDS: [&str; 8] = [
     "Content-Transfer-Encoding",
 ];
 
-fn describe(selector: Option<&str>, domain: Option<&str>) -> String {
+fn signature_label(selector: Option<&str>, domain: Option<&str>) -> String {
     match (selector, domain) {
         (Some(selector), Some(domain)) => format!("signature {selector} of {domain}"),
         _ => "a signature".to_owned(),
@@ -42,7 +42,7 @@ pub(crate) fn signatures(message: &Message<'_>, signatures: &[Inspection]) -> Ve
             "Give the sending domain a DKIM key, and check the message as the recipient gets it.",
         )];
     }
-    let check = |signature: &Inspection| coverage(message, signature);
+    let check = |signature: &Inspection| check_coverage(message, signature);
     let mut findings: Vec<Finding> = signatures.iter().flat_map(check).collect();
     if message.count("DKIM-Signature") > SIGNATURES_MAX {
         findings.push(DKIM.note(
@@ -53,8 +53,8 @@ pub(crate) fn signatures(message: &Message<'_>, signatures: &[Inspection]) -> Ve
     findings
 }
 
-fn coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
-    let name = describe(signature.selector.as_deref(), signature.domain.as_deref());
+fn check_coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
+    let name = signature_label(signature.selector.as_deref(), signature.domain.as_deref());
     if let Some(fault) = signature.fault {
         return vec![DKIM.error(
             &format!("{name} is invalid: {fault}"),
@@ -82,7 +82,7 @@ fn coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
 
 /// Checks DKIM alignment with From. The organizational domain is unknown without DNS, so sibling
 /// domains get only a note.
-pub(crate) fn alignment(message: &Message<'_>, signatures: &[Inspection]) -> Option<Finding> {
+pub(crate) fn check_alignment(message: &Message<'_>, signatures: &[Inspection]) -> Option<Finding> {
     let domains = message::author::domains(message.value("From")?.as_bytes());
     let author = domains.first()?.as_deref()?;
     let intact = signatures.iter().filter(|one| one.fault.is_none());
@@ -112,10 +112,11 @@ pub(crate) fn alignment(message: &Message<'_>, signatures: &[Inspection]) -> Opt
 /// The result of [`verify_signatures`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SignatureFindings {
-    /// Signatures that passed or failed.
-    pub decided: Vec<Finding>,
-    /// Signatures whose key lookup got no answer.
-    pub unanswered: Vec<Finding>,
+    /// Findings for signatures that definitely passed or failed verification.
+    pub conclusive: Vec<Finding>,
+    /// Findings for signatures that could not be verified because the DNS key lookup failed
+    /// temporarily.
+    pub lookup_failures: Vec<Finding>,
 }
 
 /// Verifies the DKIM signatures against their published keys. An unsigned message causes no lookup.
@@ -135,20 +136,21 @@ pub async fn verify_signatures(
     verification.header(message.header, now_seconds);
     verification.body(message.body);
     for result in verification.finish().await.dkim {
-        let name = describe(result.selector.as_deref(), result.domain.as_deref());
+        let name = signature_label(result.selector.as_deref(), result.domain.as_deref());
         let reason = result.reason.unwrap_or_default();
         match result.outcome {
             Outcome::Pass => {
                 let text = format!("{name} verifies with its published key");
-                verified.decided.push(VERIFICATION.pass(&text));
+                verified.conclusive.push(VERIFICATION.pass(&text));
             }
-            Outcome::TempError => verified.unanswered.push(VERIFICATION.warning(
+            Outcome::TempError => verified.lookup_failures.push(VERIFICATION.warning(
                 &format!("{name} could not be verified: {reason}"),
                 "Try again, or ask another name server.",
             )),
-            // The summary of the signatures beyond the limit, which `examine` reports.
+            // Skip the placeholder result for signatures beyond the verification limit. `examine`
+            // already reports them.
             Outcome::Policy if result.domain.is_none() => {}
-            _ => verified.decided.push(VERIFICATION.error(
+            _ => verified.conclusive.push(VERIFICATION.error(
                 &format!("{name} does not verify: {reason}"),
                 "Check the key with `postroad doctor DOMAIN --selector SELECTOR`, and that \
                  nothing changes the message after it is signed.",

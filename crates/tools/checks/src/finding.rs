@@ -27,9 +27,10 @@ pub struct Finding {
     pub check: &'static str,
     /// The severity of the finding.
     pub level: Level,
-    /// What was found, on one line. Control and direction characters are escaped.
+    /// A one-line description of the finding. Control and bidirectional text characters are
+    /// escaped.
     pub text: String,
-    /// What to do about it. Every level but [`Level::Pass`] has a remedy.
+    /// The recommended fix. Present for every level except [`Level::Pass`].
     pub remedy: Option<String>,
 }
 

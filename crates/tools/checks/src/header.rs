@@ -33,10 +33,11 @@ const SINGLE_FIELDS: [&str; 16] = [
     "List-Unsubscribe",
     "List-Unsubscribe-Post",
 ];
-/// An earlier date comes from a clock or timestamp that was never set.
+/// Earliest plausible year in a Date field. An earlier date comes from a clock or timestamp that
+/// was never set.
 const EARLIEST_YEAR: i16 = 1982;
 
-pub(crate) fn syntax(message: &Message<'_>, bytes: &[u8]) -> Vec<Finding> {
+pub(crate) fn check_syntax(message: &Message<'_>, bytes: &[u8]) -> Vec<Finding> {
     let mut problems = Vec::new();
     for field in &message.fields {
         if field_name(field.whole).is_none() {
@@ -67,7 +68,7 @@ fn line_number(bytes: &[u8], at: usize) -> usize {
     memchr::memchr_iter(b'\n', &bytes[..at]).count() + 1
 }
 
-pub(crate) fn duplicates(message: &Message<'_>) -> Vec<Finding> {
+pub(crate) fn check_duplicates(message: &Message<'_>) -> Vec<Finding> {
     let duplicate = |name: &str| {
         let count = message.count(name);
         (count > 1).then(|| {
@@ -81,7 +82,7 @@ pub(crate) fn duplicates(message: &Message<'_>) -> Vec<Finding> {
     DUPLICATES.summarize(problems, "no field is repeated that must be unique")
 }
 
-pub(crate) fn from(message: &Message<'_>) -> Finding {
+pub(crate) fn check_from(message: &Message<'_>) -> Finding {
     let remedy = "Name one sender at your own domain, as in From: Shop <news@shop.example>.";
     let Some(value) = message.value("From") else {
         return FROM.error("there is no From field", remedy);
@@ -116,7 +117,7 @@ pub(crate) fn date(message: &Message<'_>) -> Finding {
     }
 }
 
-pub(crate) fn message_id(message: &Message<'_>) -> Finding {
+pub(crate) fn check_message_id(message: &Message<'_>) -> Finding {
     let remedy = "Give each message a unique id, as in Message-ID: <4f9c2a@shop.example>.";
     let Some(value) = message.value("Message-ID") else {
         return MESSAGE_ID.warning("there is no Message-ID field", remedy);
@@ -141,7 +142,7 @@ fn id_domain(value: &str) -> Option<&str> {
     (is_side(left) && is_side(right) && is_end).then_some(right)
 }
 
-pub(crate) fn line_length(bytes: &[u8]) -> Finding {
+pub(crate) fn check_line_length(bytes: &[u8]) -> Finding {
     let lines = bytes.split(|byte| *byte == b'\n');
     // The length does not include the CR.
     let lengths = lines.map(|line| line.len().saturating_sub(1)).enumerate();

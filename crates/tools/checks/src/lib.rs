@@ -1,8 +1,8 @@
 //! Checks a message for mistakes that get it refused, filed as spam or displayed wrongly.
 //!
-//! [`examine`] is a pure function, linear in the size of the message. [`verify_signatures`] adds
-//! the one check that needs the DNS. Both accept a message as it was sent or as it was saved: with
-//! LF line ends, a byte order mark or a leading mbox line.
+//! [`check_message`] is a pure function, linear in the size of the message. [`verify_signatures`]
+//! adds the one check that needs the DNS. Both accept a message as it was sent or as it was saved:
+//! with LF line ends, a byte order mark or a leading mbox line.
 
 mod bulk;
 mod content;
@@ -18,7 +18,7 @@ pub use finding::{Finding, Level};
 use message::Message;
 
 /// Runs every check that needs no network. Findings of one check are adjacent.
-pub fn examine(message: &[u8]) -> Vec<Finding> {
+pub fn check_message(message: &[u8]) -> Vec<Finding> {
     let bytes = message::normalize(message);
     let message = match Message::parse(&bytes) {
         Ok(message) => message,
@@ -27,21 +27,21 @@ pub fn examine(message: &[u8]) -> Vec<Finding> {
     let signatures = auth::dkim::inspect(message.header, message.body);
     let parts = ::message::mime::Parts::parse(&bytes);
 
-    let mut findings = header::syntax(&message, &bytes);
-    findings.extend(header::duplicates(&message));
-    findings.push(header::from(&message));
+    let mut findings = header::check_syntax(&message, &bytes);
+    findings.extend(header::check_duplicates(&message));
+    findings.push(header::check_from(&message));
     findings.push(header::date(&message));
-    findings.push(header::message_id(&message));
-    findings.push(header::line_length(&bytes));
-    findings.extend(content::structure(&message, parts.as_ref()));
+    findings.push(header::check_message_id(&message));
+    findings.push(header::check_line_length(&bytes));
+    findings.extend(content::check_structure(&message, parts.as_ref()));
     let leaves = parts.map(|parts| parts.leaves).unwrap_or_default();
     findings.extend(content::encoding(&message, &leaves));
-    findings.extend(content::text_part(&leaves));
-    findings.extend(content::clipping(&leaves));
+    findings.extend(content::check_text_part(&leaves));
+    findings.extend(content::check_clipping(&leaves));
     findings.extend(dkim::signatures(&message, &signatures));
-    findings.extend(dkim::alignment(&message, &signatures));
-    findings.push(bulk::unsubscribe(&message, &signatures));
-    findings.push(bulk::authentication(&message, &signatures));
+    findings.extend(dkim::check_alignment(&message, &signatures));
+    findings.push(bulk::check_unsubscribe(&message, &signatures));
+    findings.push(bulk::check_authentication(&message, &signatures));
     findings.extend(rspamd::verdict(&message));
     findings
 }

@@ -10,7 +10,8 @@ use crate::header::SYNTAX;
 pub(crate) fn normalize(saved: &[u8]) -> Vec<u8> {
     let decoded;
     let saved = match encoding_rs::Encoding::for_bom(saved) {
-        // Not decoded: the parts may use other character sets.
+        // Only strip a UTF-8 byte order mark, without decoding, because the MIME parts may use
+        // other character sets.
         Some((encoding, length)) if encoding == encoding_rs::UTF_8 => &saved[length..],
         Some((utf16, _)) => {
             decoded = utf16.decode_with_bom_removal(saved).0;
@@ -36,12 +37,13 @@ pub(crate) struct Message<'a> {
     /// The header block, without the blank line.
     pub(crate) header: &'a [u8],
     pub(crate) body: &'a [u8],
-    /// Includes lines of the header that are not valid fields.
+    /// All header fields, including header lines that are not valid fields.
     pub(crate) fields: Vec<Field<'a>>,
 }
 
 impl<'a> Message<'a> {
-    /// Splits the result of [`normalize`]. The error says why no other check can run.
+    /// Splits the result of [`normalize`] into header and body. On failure, returns a finding that
+    /// explains why no other check can run.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Message<'a>, Finding> {
         let (header, body) = match memchr::memmem::find(bytes, b"\r\n\r\n") {
             Some(end) => (&bytes[..end + 2], &bytes[end + 4..]),

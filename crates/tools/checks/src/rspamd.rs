@@ -1,4 +1,4 @@
-//! The verdict that rspamd left in header fields.
+//! Reports the spam verdict that rspamd recorded in a message's header fields.
 
 use crate::finding::{Check, Finding, quote};
 use crate::message::Message;
@@ -8,13 +8,14 @@ const RSPAMD: Check = Check("rspamd");
 /// Maximum symbols listed. The few with the highest scores explain a verdict.
 const SYMBOLS_MAX: usize = 5;
 
-/// Returns `None` if the message has no such fields.
+/// Returns a finding with rspamd's spam verdict, or `None` if the message has no rspamd header
+/// fields.
 pub(crate) fn verdict(message: &Message<'_>) -> Option<Finding> {
     let result = message.value("X-Spamd-Result");
     let action = message.value("X-Rspamd-Action");
     let flag = message.value("X-Spam");
     let status = message.value("X-Spam-Status");
-    // `default: False [1.50 / 15.00]; SYMBOL(1.50)[options]; ...`
+    // X-Spamd-Result has the form `default: False [1.50 / 15.00]; SYMBOL(1.50)[options]; ...`.
     let mut items = result.as_deref().unwrap_or_default().split(';');
     let score = items.next().filter(|score| !score.is_empty());
     let shown = [action.as_deref(), score, status.as_deref(), flag.as_deref()];
@@ -23,16 +24,19 @@ pub(crate) fn verdict(message: &Message<'_>) -> Option<Finding> {
         return None;
     }
     let mut text = format!("the filter reported {}", shown.join(", "));
-    let mut symbols: Vec<(&str, f64)> = items.filter_map(symbol).collect();
+    let mut symbols: Vec<(&str, f64)> = items.filter_map(parse_symbol).collect();
     symbols.retain(|(_, score)| *score > 0.0);
     symbols.sort_by(|a, b| b.1.total_cmp(&a.1));
     for (name, score) in symbols.iter().take(SYMBOLS_MAX) {
         text.push_str(&format!("; {} adds {score:.2}", quote(name)));
     }
-    let says_yes = |value: &str| value.to_ascii_lowercase().starts_with("yes");
+    let starts_with_yes = |value: &str| value.to_ascii_lowercase().starts_with("yes");
     let is_flagged = action.is_some_and(|action| action != "no action")
         || score.is_some_and(|score| score.contains(": True"))
-        || flag.iter().chain(&status).any(|value| says_yes(value));
+        || flag
+            .iter()
+            .chain(&status)
+            .any(|value| starts_with_yes(value));
     if !is_flagged {
         return Some(RSPAMD.pass(&text));
     }
@@ -42,7 +46,7 @@ pub(crate) fn verdict(message: &Message<'_>) -> Option<Finding> {
     ))
 }
 
-fn symbol(item: &str) -> Option<(&str, f64)> {
+fn parse_symbol(item: &str) -> Option<(&str, f64)> {
     let (name, rest) = item.trim().split_once('(')?;
     Some((name, rest.split_once(')')?.0.parse().ok()?))
 }

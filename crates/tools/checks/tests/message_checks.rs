@@ -1,17 +1,17 @@
-//! Each check, on a correct message with one mistake.
+//! Tests each message check by introducing one mistake into a correct message.
 
 use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use checks::Level::{Error, Note, Pass, Warning};
-use checks::{Level, examine, verify_signatures};
+use checks::{Level, check_message, verify_signatures};
 use dns::{Answer, Resolver, Scripted};
 use mail_auth::common::crypto::Ed25519Key;
 use mail_auth::common::headers::HeaderWriter;
 use mail_auth::dkim::DkimSigner;
 
-const GOOD: &str = "From: Shop <news@shop.example>\r\n\
+const VALID_MESSAGE: &str = "From: Shop <news@shop.example>\r\n\
     To: ann@home.example\r\n\
     Subject: =?utf-8?Q?Gr=C3=BC=C3=9Fe?=\r\n\
     Date: Tue, 14 Nov 2023 22:13:20 +0000 (UTC)\r\n\
@@ -32,7 +32,7 @@ const GOOD: &str = "From: Shop <news@shop.example>\r\n\
     \r\n\
     PHA+SGk8L3A+\r\n\
     --b--\r\n";
-const SIGNED: [&str; 8] = [
+const SIGNED_FIELDS: [&str; 8] = [
     "From",
     "To",
     "Subject",
@@ -59,12 +59,12 @@ fn sign(message: &str, domain: &str, fields: &[&str], with_length: bool) -> Stri
 }
 
 fn signed() -> String {
-    sign(GOOD, "shop.example", &SIGNED, false)
+    sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS, false)
 }
 
 #[track_caller]
-fn expect(message: impl AsRef<[u8]>, check: &str, level: Level, text: &str) {
-    let findings = examine(message.as_ref());
+fn assert_finding(message: impl AsRef<[u8]>, check: &str, level: Level, text: &str) {
+    let findings = check_message(message.as_ref());
     for one in &findings {
         assert_eq!(one.remedy.is_none(), one.level == Pass, "{one:?}");
     }
@@ -75,18 +75,19 @@ fn expect(message: impl AsRef<[u8]>, check: &str, level: Level, text: &str) {
     );
 }
 
-/// Each case replaces its first text in the correct message with its second.
+/// For each `(old, new, level, text)` case, replaces `old` with `new` in the valid message and
+/// asserts that `check` reports that level and text.
 #[track_caller]
-fn expect_edits(check: &str, cases: &[(&str, &str, Level, &str)]) {
+fn assert_findings_after_edits(check: &str, cases: &[(&str, &str, Level, &str)]) {
     for (old, new, level, text) in cases {
-        assert!(GOOD.contains(old), "{old}");
-        expect(GOOD.replacen(old, new, 1), check, *level, text);
+        assert!(VALID_MESSAGE.contains(old), "{old}");
+        assert_finding(VALID_MESSAGE.replacen(old, new, 1), check, *level, text);
     }
 }
 
 #[test]
 fn a_correct_message_passes_every_check() {
-    let findings = examine(signed().as_bytes());
+    let findings = check_message(signed().as_bytes());
     assert_eq!(findings.len(), 14, "{findings:#?}");
     assert!(
         findings.iter().all(|one| one.level == Pass),
@@ -96,14 +97,14 @@ fn a_correct_message_passes_every_check() {
 
 #[test]
 fn saved_forms_give_the_same_findings() {
-    for sent in [signed(), GOOD.replace("Caf", &"x".repeat(999))] {
+    for sent in [signed(), VALID_MESSAGE.replace("Caf", &"x".repeat(999))] {
         let lf = sent.replace("\r\n", "\n");
         let mbox = format!("From news@shop.example Tue Nov 14 22:13:20 2023\n{lf}\n");
         let marked = format!("\u{feff}{mbox}");
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let texts = [lf.as_str(), lf.trim_end(), mbox.as_str(), marked.as_str()];
         for saved in texts.map(str::as_bytes).into_iter().chain([&utf16[..]]) {
-            assert_eq!(examine(saved), examine(sent.as_bytes()));
+            assert_eq!(check_message(saved), check_message(sent.as_bytes()));
         }
     }
 }
@@ -112,23 +113,23 @@ fn saved_forms_give_the_same_findings() {
 fn every_truncation_gives_findings() {
     let message = signed();
     for end in 0..message.len() {
-        assert!(!examine(&message.as_bytes()[..end]).is_empty());
+        assert!(!check_message(&message.as_bytes()[..end]).is_empty());
     }
 }
 
 #[test]
-fn syntax() {
-    expect("", "Syntax", Error, "does not start");
-    expect("Dear Ann,\n\nhello\n", "Syntax", Error, "does not start");
-    expect("A: b\n".repeat(100_000), "Syntax", Error, "larger than");
+fn header_syntax_errors_are_reported() {
+    assert_finding("", "Syntax", Error, "does not start");
+    assert_finding("Dear Ann,\n\nhello\n", "Syntax", Error, "does not start");
+    assert_finding("A: b\n".repeat(100_000), "Syntax", Error, "larger than");
     let cases = [
         ("To:", "oops\u{202e}\r\nTo:", Error, "\"oops\\u202e\""),
         ("Caf", "\0", Error, "line 16 contains a NUL"),
         ("Caf", "a\rb", Error, "line 16 contains a CR"),
     ];
-    expect_edits("Syntax", &cases);
-    let many = GOOD.replacen("To:", &"oops\r\n".repeat(25), 1);
-    expect(many, "Syntax", Note, "further problems: 5");
+    assert_findings_after_edits("Syntax", &cases);
+    let many = VALID_MESSAGE.replacen("To:", &"oops\r\n".repeat(25), 1);
+    assert_finding(many, "Syntax", Note, "further problems: 5");
 }
 
 #[test]
@@ -137,7 +138,7 @@ fn duplicate_fields() {
         ("To:", "SUBJECT: x\r\nTo:", Error, "Subject appears 2 times"),
         ("To:", "Received: a\r\nReceived: b\r\nTo:", Pass, ""),
     ];
-    expect_edits("Duplicate fields", &cases);
+    assert_findings_after_edits("Duplicate fields", &cases);
 }
 
 #[test]
@@ -148,38 +149,38 @@ fn from_date_and_message_id() {
         ("news@shop.example", "root@localhost", Warning, "public"),
         ("Shop <", "a@shop.example, <", Warning, "several"),
     ];
-    expect_edits("From", &from);
+    assert_findings_after_edits("From", &from);
     let date = [
         ("Date:", "X:", Warning, "no Date"),
         ("Tue, 14 Nov 2023", "2023-11-14", Error, "not a valid date"),
         ("Tue, 14 Nov 2023", "Thu, 1 Jan 1970", Warning, "old"),
         ("+0000 (UTC)", "GMT", Pass, "GMT"),
     ];
-    expect_edits("Date", &date);
+    assert_findings_after_edits("Date", &date);
     let id = [
         ("Message-ID:", "X:", Warning, "no Message-ID"),
         ("<1@shop.example>", "1@shop.example", Error, "form"),
         ("<1@shop.example>", "<1>", Error, "form"),
         ("<1@shop.example>", "<1@localhost>", Note, "public"),
     ];
-    expect_edits("Message-ID", &id);
+    assert_findings_after_edits("Message-ID", &id);
 }
 
 #[test]
-fn line_length() {
-    let with_line = |bytes: usize| GOOD.replace("Caf=C3=A9", &"x".repeat(bytes));
-    expect(with_line(998), "Line length", Pass, "");
-    expect(with_line(999), "Line length", Error, "line 16 has 999");
+fn lines_over_998_bytes_are_errors() {
+    let with_line = |bytes: usize| VALID_MESSAGE.replace("Caf=C3=A9", &"x".repeat(bytes));
+    assert_finding(with_line(998), "Line length", Pass, "");
+    assert_finding(with_line(999), "Line length", Error, "line 16 has 999");
 }
 
 #[test]
-fn structure() {
+fn mime_structure_errors_are_reported() {
     let cases = [
         ("--b--\r\n", "", Error, "closing delimiter"),
         ("MIME-Version:", "X:", Warning, "MIME-Version"),
         ("To:", "Content-Type: text/html\r\nTo:", Error, "ambiguous"),
     ];
-    expect_edits("MIME", &cases);
+    assert_findings_after_edits("MIME", &cases);
 }
 
 #[test]
@@ -196,8 +197,8 @@ fn encodings_and_character_sets() {
         ("charset=utf-8", "charset=utf-9", Warning, "unknown"),
         ("charset=utf-8", "charset=latin1", Warning, "like UTF-8"),
     ];
-    expect_edits("Encoding", &cases);
-    expect(b"Subject: Caf\xe9\n", "Encoding", Error, "neither");
+    assert_findings_after_edits("Encoding", &cases);
+    assert_finding(b"Subject: Caf\xe9\n", "Encoding", Error, "neither");
 }
 
 #[test]
@@ -208,45 +209,45 @@ fn html_needs_text() {
         ("Caf=C3=A9", " ", Warning, "no plain text"),
         ("Content-Type: text/plain", attached, Warning, "no plain"),
     ];
-    expect_edits("Text part", &cases);
+    assert_findings_after_edits("Text part", &cases);
 }
 
 #[test]
 fn clipping_counts_the_decoded_html() {
     let with_html =
-        |bytes: usize| GOOD.replace("PHA+SGk8L3A+", &STANDARD.encode("x".repeat(bytes)));
-    expect(with_html(102 * 1024), "Gmail clipping", Pass, "has 102 KB");
-    expect(with_html(102 * 1024 + 1), "Gmail clipping", Warning, "103");
+        |bytes: usize| VALID_MESSAGE.replace("PHA+SGk8L3A+", &STANDARD.encode("x".repeat(bytes)));
+    assert_finding(with_html(102 * 1024), "Gmail clipping", Pass, "has 102 KB");
+    assert_finding(with_html(102 * 1024 + 1), "Gmail clipping", Warning, "103");
 }
 
 #[test]
-fn signatures() {
-    expect(GOOD, "DKIM", Warning, "no DKIM signature");
+fn dkim_signature_problems_are_reported() {
+    assert_finding(VALID_MESSAGE, "DKIM", Warning, "no DKIM signature");
     let changed = signed().replace("Caf=C3=A9", "Tea");
-    expect(changed, "DKIM", Error, "the body was changed");
+    assert_finding(changed, "DKIM", Error, "the body was changed");
     let sha1 = signed().replace("ed25519-sha256", "rsa-sha1");
-    expect(sha1, "DKIM", Error, "SHA-1");
-    let weak = sign(GOOD, "shop.example", &SIGNED[..4], true) + "appended\r\n";
-    expect(&weak, "DKIM", Warning, "unsigned: Message-ID, Content-Type");
-    expect(&weak, "DKIM", Warning, "appended to the body");
-    let many = "DKIM-Signature: v=1\r\n".repeat(11) + GOOD;
-    expect(many, "DKIM", Note, "first 10");
+    assert_finding(sha1, "DKIM", Error, "SHA-1");
+    let weak = sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..4], true) + "appended\r\n";
+    assert_finding(&weak, "DKIM", Warning, "unsigned: Message-ID, Content-Type");
+    assert_finding(&weak, "DKIM", Warning, "appended to the body");
+    let many = "DKIM-Signature: v=1\r\n".repeat(11) + VALID_MESSAGE;
+    assert_finding(many, "DKIM", Note, "first 10");
 }
 
 #[test]
-fn alignment() {
-    let message = GOOD.replace("news@shop", "news@eu.shop");
+fn dkim_alignment_with_from_is_checked() {
+    let message = VALID_MESSAGE.replace("news@shop", "news@eu.shop");
     for (signer, level) in [
         ("eu.shop.example", Pass),
         ("shop.example", Pass),
         ("us.shop.example", Note),
         ("myshop.example", Warning),
     ] {
-        let once = sign(&message, signer, &SIGNED, false);
-        expect(once, "DMARC alignment", level, signer);
+        let once = sign(&message, signer, &SIGNED_FIELDS, false);
+        assert_finding(once, "DMARC alignment", level, signer);
     }
-    let twice = sign(&signed(), "provider.example", &SIGNED, false);
-    expect(twice, "DMARC alignment", Pass, "shop.example");
+    let twice = sign(&signed(), "provider.example", &SIGNED_FIELDS, false);
+    assert_finding(twice, "DMARC alignment", Pass, "shop.example");
 }
 
 #[test]
@@ -257,17 +258,17 @@ fn bulk_sender_rules() {
         ("=One-Click", "=Yes", Error, "One-Click"),
         ("https:", "http:", Error, "HTTPS"),
     ];
-    expect_edits("Unsubscribe", &cases);
-    let partly = sign(GOOD, "shop.example", &SIGNED[..7], false);
-    expect(partly, "Unsubscribe", Warning, "covers both");
-    expect(GOOD, "Bulk senders", Warning, "DKIM");
-    let transactional = GOOD.replace("List-", "X-");
-    expect(&transactional, "Unsubscribe", Note, "transactional");
-    expect(&transactional, "Bulk senders", Note, "DKIM");
+    assert_findings_after_edits("Unsubscribe", &cases);
+    let partly = sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..7], false);
+    assert_finding(partly, "Unsubscribe", Warning, "covers both");
+    assert_finding(VALID_MESSAGE, "Bulk senders", Warning, "DKIM");
+    let transactional = VALID_MESSAGE.replace("List-", "X-");
+    assert_finding(&transactional, "Unsubscribe", Note, "transactional");
+    assert_finding(&transactional, "Bulk senders", Note, "DKIM");
 }
 
 #[test]
-fn rspamd() {
+fn rspamd_verdict_is_reported() {
     let result = "X-Spamd-Result: default: False [2.50 / 15.00];\r\n\tA(0.50)[];\r\n\tB(3.00)[x]";
     for (field, level, text) in [
         (result, Pass, "\"B\" adds 3.00; \"A\" adds 0.50"),
@@ -277,7 +278,7 @@ fn rspamd() {
         ("X-Spam: Yes", Warning, "Yes"),
         ("X-Spam-Status: No, score=-0.50", Pass, "-0.50"),
     ] {
-        expect(format!("{field}\r\n{GOOD}"), "rspamd", level, text);
+        assert_finding(format!("{field}\r\n{VALID_MESSAGE}"), "rspamd", level, text);
     }
 }
 
@@ -301,11 +302,11 @@ async fn signatures_are_verified_against_the_dns() {
         ),
         (signed(), Scripted::new(), vec![Error], 0),
         (signed(), failing, vec![], 1),
-        (GOOD.to_owned(), published(), vec![], 0),
+        (VALID_MESSAGE.to_owned(), published(), vec![], 0),
     ] {
         let verified = verify_signatures(message.as_bytes(), Resolver::scripted(zone), 0).await;
-        let levels: Vec<Level> = verified.decided.iter().map(|one| one.level).collect();
+        let levels: Vec<Level> = verified.conclusive.iter().map(|one| one.level).collect();
         assert_eq!(levels, decided, "{verified:?}");
-        assert_eq!(verified.unanswered.len(), unanswered, "{verified:?}");
+        assert_eq!(verified.lookup_failures.len(), unanswered, "{verified:?}");
     }
 }

@@ -7,47 +7,48 @@ use futures::future::join_all;
 use resource::dkim::{PublicKey, record_name};
 
 use crate::finding::FindingBuilder;
-use crate::{Check, Finding, Record, Selector, Subject, Verdict};
+use crate::{Check, CheckTarget, Finding, Record, Selector, Verdict};
 
 /// Recommended minimum RSA key size in bits (RFC 8301 section 3.2).
 const RSA_BITS_RECOMMENDED: usize = 2048;
 
-pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Vec<Finding> {
+pub(crate) async fn check(resolver: &Resolver, subject: &CheckTarget) -> Vec<Finding> {
     if subject.selectors.is_empty() {
         // The DNS cannot list the selectors of a domain.
         let remedy = "Name the selectors with --selector, or give the domain a key and its resources with -f.";
-        let about = FindingBuilder(Check::Dkim, &subject.domain);
-        return vec![about.warn("not checked: no selector is known", remedy)];
+        let builder = FindingBuilder(Check::Dkim, &subject.domain);
+        return vec![builder.warn("not checked: no selector is known", remedy)];
     }
     join_all(subject.selectors.iter().map(|one| selector(resolver, one))).await
 }
 
 async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
     let name = record_name(&selector.name, &selector.domain);
-    let about = FindingBuilder(Check::Dkim, &name);
-    let records = match crate::txt(resolver, &name).await {
+    let builder = FindingBuilder(Check::Dkim, &name);
+    let records = match crate::lookup_txt(resolver, &name).await {
         Ok(records) => records,
-        Err(error) => return about.unknown(&error),
+        Err(error) => return builder.unknown(&error),
     };
     let replace = |verdict: Verdict, found: &str| match &selector.key {
-        Some(key) => about
-            .fault(
+        Some(key) => builder
+            .problem(
                 verdict,
                 found,
                 "Publish this record as the name's only one.",
             )
-            .removing(Record::txts(&name, &records))
-            .publishing([Record::txt(&name, key.record())]),
+            .with_records_to_remove(Record::txts(&name, &records))
+            .with_records_to_publish([Record::txt(&name, key.record())]),
         None => {
             let remedy = "Publish the key's record as the name's only one. With -f it is printed here; on Kubernetes \
                           `kubectl postroad dns` prints it.";
-            about.fault(verdict, found, remedy)
+            builder.problem(verdict, found, remedy)
         }
     };
     let key = match &records[..] {
         [] => return replace(Verdict::Fail, "there is no record"),
         [record] => match Key::parse(record) {
-            // Our verifier is more lenient than section 3.6.1 requires, so also check strictly.
+            // Our verifier is more lenient than RFC 6376 section 3.6.1 requires, so also parse the
+            // record strictly.
             Ok(_) if PublicKey::from_record(&String::from_utf8_lossy(record)).is_none() => {
                 let found = "strict receivers refuse the record: v must be its first tag, and k in lower case";
                 return replace(Verdict::Fail, found);
@@ -58,7 +59,7 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
                 return replace(Verdict::Fail, &found);
             }
         },
-        // Section 3.6.2.2: the result is undefined.
+        // With several records the result is undefined (RFC 6376 section 3.6.2.2).
         _ => return replace(Verdict::Fail, "there are several records"),
     };
     let is_ours = selector.key.as_ref().map(|ours| is_same_key(ours, &key));
@@ -75,15 +76,15 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
         _ if matches!(key.kind, KeyType::Rsa) && key.bits < RSA_BITS_RECOMMENDED => {
             let remedy =
                 format!("Sign with a key of {RSA_BITS_RECOMMENDED} bits, under a new selector.");
-            about.warn(format!("{what}, which is weak"), remedy)
+            builder.warn(format!("{what}, which is weak"), remedy)
         }
-        Some(true) => about.pass(format!("{what}: the one that signs")),
-        None => about.pass(format!("{what}; not compared with the one that signs")),
+        Some(true) => builder.pass(format!("{what}: the one that signs")),
+        None => builder.pass(format!("{what}; not compared with the one that signs")),
     }
 }
 
-/// Returns whether the keys match. An RSA key may be published bare (section 3.6.1), which is a
-/// suffix of its SubjectPublicKeyInfo.
+/// Returns whether the published key is our key. An RSA key may be published as a bare RSAPublicKey
+/// (RFC 6376 section 3.6.1), which is a suffix of its SubjectPublicKeyInfo.
 fn is_same_key(ours: &PublicKey, published: &Key) -> bool {
     ours.bytes.ends_with(&published.data)
 }

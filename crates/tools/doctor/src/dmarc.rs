@@ -10,30 +10,37 @@ use dns::Resolver;
 use futures::future::join_all;
 
 use crate::finding::FindingBuilder;
-use crate::{Check, Finding, Record, Subject, Verdict};
+use crate::{Check, CheckTarget, Finding, Record, Verdict};
 
-const DUPLICATED: &str = "there are several records, so receivers use none of them";
+const DUPLICATE_RECORDS_MESSAGE: &str = "there are several records, so receivers use none of them";
 
-pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Finding {
+pub(crate) async fn check(resolver: &Resolver, subject: &CheckTarget) -> Finding {
     let own = record_name(&subject.domain);
-    let about = FindingBuilder(Check::Dmarc, &own);
-    // Discovery ignores several records at one name if a parent has a policy.
-    match crate::txt(resolver, &own).await {
-        Err(reason) => return about.unknown(&reason),
+    let builder = FindingBuilder(Check::Dmarc, &own);
+    // Check for duplicate records first, because DMARC discovery ignores them if a parent domain
+    // has a policy.
+    match crate::lookup_txt(resolver, &own).await {
+        Err(reason) => return builder.unknown(&reason),
         Ok(all) if all.iter().filter(|text| dmarc::is_record(text)).count() > 1 => {
-            return unusable_record_finding(resolver, &subject.domain, Verdict::Fail, DUPLICATED)
-                .await;
+            return unusable_record_finding(
+                resolver,
+                &subject.domain,
+                Verdict::Fail,
+                DUPLICATE_RECORDS_MESSAGE,
+            )
+            .await;
         }
         Ok(_) => {}
     }
     match dmarc::discover(resolver, &subject.domain).await {
-        Discovery::TempFail(reason) => about.unknown(&reason),
+        Discovery::TempFail(reason) => builder.unknown(&reason),
         Discovery::Missing => {
             let found = "there is no record that begins with v=DMARC1";
             unusable_record_finding(resolver, &subject.domain, Verdict::Fail, found).await
         }
         Discovery::Several { domain } => {
-            unusable_record_finding(resolver, &domain, Verdict::Fail, DUPLICATED).await
+            unusable_record_finding(resolver, &domain, Verdict::Fail, DUPLICATE_RECORDS_MESSAGE)
+                .await
         }
         Discovery::Invalid { domain, fault, .. } => {
             let found = format!("receivers cannot use the record: {fault}");
@@ -56,10 +63,11 @@ async fn unusable_record_finding(
     found: &str,
 ) -> Finding {
     let name = record_name(domain);
-    let about = FindingBuilder(Check::Dmarc, &name);
+    let builder = FindingBuilder(Check::Dmarc, &name);
     match dmarc::discover_inherited(resolver, domain).await {
-        Discovery::TempFail(reason) => return about.unknown(&reason),
-        // A record made from the broken ones could override the parent's with a weaker policy.
+        Discovery::TempFail(reason) => return builder.unknown(&reason),
+        // Propose no record here: one built from the broken records could override the parent
+        // domain's policy with a weaker one.
         Discovery::Found {
             domain: parent,
             text,
@@ -70,60 +78,67 @@ async fn unusable_record_finding(
                 "Leave one valid record here that is at least as strict as the record of {parent} \
                  ({text:?}), which applies if this name has none."
             );
-            return about.fault(verdict, found, remedy);
+            return builder.problem(verdict, found, remedy);
         }
         _ => {}
     }
-    let mut records = match crate::txt(resolver, &name).await {
+    let mut records = match crate::lookup_txt(resolver, &name).await {
         Ok(records) => records,
-        Err(reason) => return about.unknown(&reason),
+        Err(reason) => return builder.unknown(&reason),
     };
     // Ignore TXT records that come from a wildcard or serve another purpose.
-    records.retain(|record| lossy(record).to_ascii_lowercase().contains("dmarc"));
-    let texts: Vec<String> = records.iter().map(|record| lossy(record)).collect();
+    records.retain(|record| {
+        to_string_lossy(record)
+            .to_ascii_lowercase()
+            .contains("dmarc")
+    });
+    let texts: Vec<String> = records
+        .iter()
+        .map(|record| to_string_lossy(record))
+        .collect();
     let remedy = "Publish this record as the name's only one. Make its policy stricter once all \
                   mail of the domain passes. If a subdomain has a stricter record, add psd=n to \
                   that one first, or the names below it get this policy.";
-    about
-        .fault(verdict, found, remedy)
-        .removing(Record::txts(&name, &records))
-        .publishing([Record::txt(&name, repaired(&texts))])
+    builder
+        .problem(verdict, found, remedy)
+        .with_records_to_remove(Record::txts(&name, &records))
+        .with_records_to_publish([Record::txt(&name, repaired(&texts))])
 }
 
 /// Checks a usable DMARC record, published at the domain `owner`.
 async fn check_valid_record(
     resolver: &Resolver,
-    subject: &Subject,
+    subject: &CheckTarget,
     owner: &str,
     text: &str,
     record: &dmarc::Record,
     policy: Policy,
 ) -> Finding {
     let name = record_name(owner);
-    let about = FindingBuilder(Check::Dmarc, &name);
+    let builder = FindingBuilder(Check::Dmarc, &name);
     let mut checker = AlignmentChecker::new(resolver);
-    match misalignment(&mut checker, subject, record).await {
-        Err(error) => return about.unknown(&error.to_string()),
+    match find_alignment_problem(&mut checker, subject, record).await {
+        Err(error) => return builder.unknown(&error.to_string()),
         Ok(Some((verdict, found))) => {
             let from = &subject.domain;
             let remedy = format!("Use {from} itself for the signature and the return path.");
-            return about.fault(verdict, found, remedy);
+            return builder.problem(verdict, found, remedy);
         }
         Ok(None) => {}
     }
     // Only the operator of a public suffix can change its record.
     if record.public_suffix && owner != subject.domain {
-        return about.pass(describe(record, policy));
+        return builder.pass(describe(record, policy));
     }
-    if let Some(fault) = &record.fault {
+    if let Some(fault) = &record.warning {
         let found = format!("the record has a mistake: {fault}");
         if stated_policy(text).is_none() {
             return unusable_record_finding(resolver, owner, Verdict::Warn, &found).await;
         }
-        return about
+        return builder
             .warn(found, "Replace the record with this one.")
-            .removing([Record::txt(&name, text)])
-            .publishing([Record::txt(&name, repaired(&[text.to_owned()]))]);
+            .with_records_to_remove([Record::txt(&name, text)])
+            .with_records_to_publish([Record::txt(&name, repaired(&[text.to_owned()]))]);
     }
     // Another organization must agree to receive the reports (RFC 7489 section 7.1).
     let mut consents = Vec::new();
@@ -132,18 +147,18 @@ async fn check_valid_record(
             continue;
         };
         match checker.is_aligned(Alignment::Relaxed, &host, owner).await {
-            Err(error) => return about.unknown(&error.to_string()),
+            Err(error) => return builder.unknown(&error.to_string()),
             Ok(true) => {}
             Ok(false) => consents.push(format!("{owner}._report._dmarc.{host}")),
         }
     }
     let consents = consents.into_iter();
-    let lookups = consents.map(|name| async { (crate::txt(resolver, &name).await, name) });
+    let lookups = consents.map(|name| async { (crate::lookup_txt(resolver, &name).await, name) });
     let mut lacking = Vec::new();
     for (answer, name) in join_all(lookups).await {
         let consent = Record::txt(&name, "v=DMARC1");
         match answer {
-            Err(reason) => return about.unknown(&reason),
+            Err(reason) => return builder.unknown(&reason),
             Ok(records) if records.iter().any(|record| dmarc::is_record(record)) => {}
             Ok(_) if lacking.contains(&consent) => {}
             Ok(_) => lacking.push(consent),
@@ -152,15 +167,15 @@ async fn check_valid_record(
     if !lacking.is_empty() {
         let found = "reports are to go to another domain, which has not agreed, so none are sent";
         let remedy = "Have the owner of that domain publish this.";
-        return about.warn(found, remedy).publishing(lacking);
+        return builder.warn(found, remedy).with_records_to_publish(lacking);
     }
-    about.pass(describe(record, policy))
+    builder.pass(describe(record, policy))
 }
 
 /// Returns the alignment problem of our mail, if any.
-async fn misalignment(
+async fn find_alignment_problem(
     checker: &mut AlignmentChecker,
-    subject: &Subject,
+    subject: &CheckTarget,
     record: &dmarc::Record,
 ) -> Result<Option<(Verdict, String)>, LookupError> {
     let from = subject.domain.as_str();
@@ -193,7 +208,7 @@ async fn misalignment(
 }
 
 fn describe(record: &dmarc::Record, policy: Policy) -> String {
-    let (milder, percent) = (policy.milder(), record.percent);
+    let (milder, percent) = (policy.less_strict(), record.percent);
     if policy == Policy::None {
         "policy none: enough for large receivers, no protection from forgers".into()
     } else if record.testing {
@@ -209,7 +224,7 @@ fn record_name(domain: &str) -> String {
     format!("_dmarc.{domain}")
 }
 
-fn lossy(record: &[u8]) -> String {
+fn to_string_lossy(record: &[u8]) -> String {
     String::from_utf8_lossy(record).into_owned()
 }
 
@@ -219,14 +234,15 @@ fn report_host(uri: &str) -> Option<String> {
     resource::parse_domain(host.split(['!', '?']).next()?).ok()
 }
 
-/// Returns the record's first `p` tag, if it is valid.
+/// Returns the policy in the DMARC record's first `p` tag, if it is valid.
 fn stated_policy(text: &str) -> Option<Policy> {
     let (_, word) = dmarc::tags(text).find(|(name, _)| name == "p")?;
     Policy::parse(word)
 }
 
-/// Builds one record from the valid tags of `texts`. For a repeated tag the first wins, as in
-/// verification. With several records, none of which is in effect, the least strict policy is used.
+/// Builds one DMARC record from the valid tags of `texts`. For a repeated tag the first wins, as in
+/// verification. If there are several records, receivers apply none of them, so the least strict
+/// policy is used.
 fn repaired(texts: &[String]) -> String {
     let policy = texts.iter().filter_map(|text| stated_policy(text)).min();
     let mut repaired = format!("v=DMARC1; p={}", policy.unwrap_or(Policy::None));
@@ -234,8 +250,9 @@ fn repaired(texts: &[String]) -> String {
     for text in texts {
         for (name, value) in dmarc::tags(text) {
             let tag = format!("; {name}={value}");
-            let alone = dmarc::Record::parse(format!("v=DMARC1; p=none{tag}").as_bytes());
-            if seen.insert(name) && alone.is_ok_and(|record| record.fault.is_none()) {
+            let single_tag_record =
+                dmarc::Record::parse(format!("v=DMARC1; p=none{tag}").as_bytes());
+            if seen.insert(name) && single_tag_record.is_ok_and(|record| record.warning.is_none()) {
                 repaired += &tag;
             }
         }

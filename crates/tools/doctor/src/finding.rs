@@ -15,7 +15,7 @@ pub enum Check {
     Mx,
     /// Whether senders must use TLS (RFC 8461).
     MtaSts,
-    /// The addresses of the name in EHLO.
+    /// The address records of the relay's EHLO host name.
     Ehlo,
     /// The reverse DNS name of a source address.
     Ptr,
@@ -73,14 +73,14 @@ pub struct PolicyFile {
 /// The result of one check. Its texts may quote untrusted published data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What was checked.
+    /// The kind of check that produced the finding.
     pub check: Check,
     /// The name or address that was checked.
     pub name: String,
     /// The severity.
     pub verdict: Verdict,
-    /// What was found.
-    pub found: String,
+    /// A human-readable description of the result.
+    pub description: String,
     /// The recommended fix. `None` if and only if the check passed.
     pub remedy: Option<String>,
     /// Records to remove from the zone.
@@ -88,18 +88,24 @@ pub struct Finding {
     /// Records to add to the zone.
     pub publish: Vec<Record>,
     /// An MTA-STS policy file for the web server.
-    pub serve: Option<PolicyFile>,
+    pub policy_file: Option<PolicyFile>,
 }
 
 impl Finding {
-    pub(crate) fn removing(mut self, records: impl IntoIterator<Item = Record>) -> Finding {
+    pub(crate) fn with_records_to_remove(
+        mut self,
+        records: impl IntoIterator<Item = Record>,
+    ) -> Finding {
         self.remove.extend(records);
         self
     }
 
     /// Adds records to publish. A record that is also marked for removal is dropped from both
     /// lists.
-    pub(crate) fn publishing(mut self, records: impl IntoIterator<Item = Record>) -> Finding {
+    pub(crate) fn with_records_to_publish(
+        mut self,
+        records: impl IntoIterator<Item = Record>,
+    ) -> Finding {
         for record in records {
             match self.remove.iter().position(|other| *other == record) {
                 Some(at) => drop(self.remove.remove(at)),
@@ -120,20 +126,20 @@ impl FindingBuilder<'_> {
     }
 
     pub(crate) fn warn(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.fault(Verdict::Warn, found, remedy)
+        self.problem(Verdict::Warn, found, remedy)
     }
 
     pub(crate) fn fail(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.fault(Verdict::Fail, found, remedy)
+        self.problem(Verdict::Fail, found, remedy)
     }
 
     /// Returns the finding for a failed DNS lookup.
     pub(crate) fn unknown(self, reason: &str) -> Finding {
         let remedy = "Try again, or ask another name server with --resolver.";
-        self.fault(Verdict::Unknown, format!("no answer: {reason}"), remedy)
+        self.problem(Verdict::Unknown, format!("no answer: {reason}"), remedy)
     }
 
-    pub(crate) fn fault(
+    pub(crate) fn problem(
         self,
         verdict: Verdict,
         found: impl Into<String>,
@@ -147,11 +153,11 @@ impl FindingBuilder<'_> {
             check: self.0,
             name: self.1.to_owned(),
             verdict,
-            found,
+            description: found,
             remedy,
             remove: Vec::new(),
             publish: Vec::new(),
-            serve: None,
+            policy_file: None,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! Records are evaluated by the same code that verifies other domains (`auth`, `tls-policy`). A
 //! failed lookup yields [`Verdict::Unknown`] and proposes no change.
 //!
-//! The main types are [`Subject`], [`Doctor`] and [`Finding`].
+//! The main types are [`CheckTarget`], [`Doctor`] and [`Finding`].
 
 mod dkim;
 mod dmarc;
@@ -25,9 +25,10 @@ use resource::dkim::PublicKey;
 pub use finding::{Check, Finding, PolicyFile, Verdict};
 pub use record::Record;
 
-/// The domain and relay setup to check. All names are lower-case A-labels without a trailing dot.
+/// The domain and relay setup to check. All names are lower-case ASCII (IDNA A-labels) without a
+/// trailing dot.
 #[derive(Clone, Debug, Default)]
-pub struct Subject {
+pub struct CheckTarget {
     /// The domain in From.
     pub domain: String,
     /// The MAIL FROM domain, if it differs. The relay receives mail for this domain.
@@ -50,9 +51,9 @@ pub struct Subject {
 /// A DKIM selector in use.
 #[derive(Clone, Debug)]
 pub struct Selector {
-    /// `s=` of its signatures.
+    /// The selector name: the `s=` tag of its DKIM signatures.
     pub name: String,
-    /// `d=` of its signatures.
+    /// The signing domain: the `d=` tag of its DKIM signatures.
     pub domain: String,
     /// The public key, if known.
     pub key: Option<PublicKey>,
@@ -72,9 +73,9 @@ pub struct Doctor {
 
 impl Doctor {
     /// Runs all checks concurrently. Findings are sorted by [`Check`].
-    pub async fn examine(&self, subject: &Subject) -> Vec<Finding> {
+    pub async fn run_checks(&self, subject: &CheckTarget) -> Vec<Finding> {
         let resolver = &self.resolver;
-        let of_addresses = async {
+        let address_findings = async {
             let sources = names::sources(resolver, subject).await;
             let spf = spf::check(resolver, subject, &sources);
             let (spf, mut findings) = join(spf, names::check(resolver, subject, &sources)).await;
@@ -90,16 +91,21 @@ impl Doctor {
             [vec![own, sts], bounces].concat()
         };
         let keys = dkim::check(resolver, subject);
-        let (of_addresses, inbound, keys, dmarc) =
-            join4(of_addresses, inbound, keys, dmarc::check(resolver, subject)).await;
-        let mut findings = [of_addresses, inbound, keys, vec![dmarc]].concat();
+        let (address_findings, inbound, keys, dmarc) = join4(
+            address_findings,
+            inbound,
+            keys,
+            dmarc::check(resolver, subject),
+        )
+        .await;
+        let mut findings = [address_findings, inbound, keys, vec![dmarc]].concat();
         findings.sort_by_key(|finding| finding.check);
         findings
     }
 }
 
 /// Returns the sorted TXT records of a name, or the reason that the lookup failed.
-async fn txt(resolver: &Resolver, name: &str) -> Result<Vec<Vec<u8>>, String> {
+async fn lookup_txt(resolver: &Resolver, name: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut records = records(resolver.txt(name).await)?;
     // Servers return records in any order, but the proposed fix should be stable.
     records.sort();

@@ -8,19 +8,19 @@ use futures::future::join_all;
 
 use crate::finding::FindingBuilder;
 use crate::names::addresses_of;
-use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
+use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated};
 
-/// Preference of a proposed record. The customary value, with room above and below.
+/// Preference of a proposed MX record. 10 is customary and leaves room for higher and lower values.
 const PREFERENCE: u16 = 10;
 
 /// Checks the MX records of `domain`. `inbound` means that the relay receives its mail.
 pub(crate) async fn check(
     resolver: &Resolver,
-    subject: &Subject,
+    subject: &CheckTarget,
     domain: &str,
     inbound: bool,
 ) -> Finding {
-    let about = FindingBuilder(Check::Mx, domain);
+    let builder = FindingBuilder(Check::Mx, domain);
     let relay = subject.mx.as_deref().filter(|_| inbound);
     let record = |mx: &MxHost| Record::mx(domain, mx.preference, &mx.host);
     let replace = |verdict: Verdict, found: &str, old: &[MxHost]| {
@@ -30,28 +30,28 @@ pub(crate) async fn check(
                 "Publish an MX record that names the domain's mail server. If that is the relay, give its name with --mx."
             }
         };
-        about
-            .fault(verdict, found, remedy)
-            .removing(old.iter().map(record))
-            .publishing(relay.map(|relay| Record::mx(domain, PREFERENCE, relay)))
+        builder
+            .problem(verdict, found, remedy)
+            .with_records_to_remove(old.iter().map(record))
+            .with_records_to_publish(relay.map(|relay| Record::mx(domain, PREFERENCE, relay)))
     };
     // A send-only domain without MX loses replies and bounces, and some receivers reject its mail
     // (RFC 7505 section 4.2).
-    let without = if inbound {
+    let missing_mx_verdict = if inbound {
         Verdict::Fail
     } else {
         Verdict::Warn
     };
     let mut hosts = match resolver.mx_records(domain).await {
-        Answer::TempFail(reason) => return about.unknown(&reason),
+        Answer::TempFail(reason) => return builder.unknown(&reason),
         Answer::NoDomain => return replace(Verdict::Fail, "the domain does not exist", &[]),
-        Answer::NoRecords => return replace(without, "there is no MX record", &[]),
+        Answer::NoRecords => return replace(missing_mx_verdict, "there is no MX record", &[]),
         Answer::Found(hosts) => hosts,
     };
     hosts.sort_by(|a, b| (a.preference, &a.host).cmp(&(b.preference, &b.host)));
     if hosts.iter().all(|mx| mx.host.is_empty()) {
         return replace(
-            without,
+            missing_mx_verdict,
             "a null MX says that the domain takes no mail",
             &hosts,
         );
@@ -59,7 +59,7 @@ pub(crate) async fn check(
     let found = join_all(hosts.iter().map(|mx| resolve_mx_target(resolver, &mx.host))).await;
     let found: Vec<Vec<IpAddr>> = match found.into_iter().collect() {
         Ok(found) => found,
-        Err(reason) => return about.unknown(&reason),
+        Err(reason) => return builder.unknown(&reason),
     };
     let dead = hosts.iter().zip(&found).filter(|(_, at)| at.is_empty());
     let dead: Vec<MxHost> = dead.map(|(mx, _)| mx.clone()).collect();
@@ -69,34 +69,41 @@ pub(crate) async fn check(
     };
     let faults = comma_separated(dead.iter().map(|mx| describe_invalid_target(&mx.host)));
     if let Some(relay) = relay.filter(|relay| dead.iter().any(|mx| mx.host == *relay)) {
-        // Inbound and outbound addresses may differ, unless the MX and EHLO names are the same.
+        // Propose the outbound addresses only if the MX and EHLO names are the same. Otherwise
+        // inbound addresses may differ.
         let is_ehlo = subject.ehlo.as_deref() == Some(relay);
         let known = subject.addresses.iter().filter(|_| is_ehlo);
         let remedy = format!("Publish for {relay} the addresses at which the relay takes mail.");
         let records = known.map(|address| Record::address(relay, *address));
-        return about.fault(verdict, faults, remedy).publishing(records);
+        return builder
+            .problem(verdict, faults, remedy)
+            .with_records_to_publish(records);
     }
     if verdict == Verdict::Fail {
         return replace(verdict, &faults, &dead);
     }
     if !dead.is_empty() {
         let remedy = "Remove this, or let it name a host that has an address.";
-        return about.warn(faults, remedy).removing(dead.iter().map(record));
+        return builder
+            .warn(faults, remedy)
+            .with_records_to_remove(dead.iter().map(record));
     }
     let names = comma_separated(hosts.iter().map(|mx| &mx.host));
     if let Some(relay) = relay.filter(|relay| hosts.iter().all(|mx| mx.host != *relay)) {
         match addresses_of(resolver, relay).await {
-            Err(reason) => return about.unknown(&reason),
+            Err(reason) => return builder.unknown(&reason),
             Ok(ours) if found.iter().flatten().any(|at| ours.contains(at)) => {}
             Ok(_) => {
                 let found = format!("mail goes to {names}, not to the relay at {relay}");
                 let remedy = "Unless those hosts pass the mail on to the relay, replace their records with this one. An MTA-STS policy must name the relay before that.";
-                let finding = about.warn(found, remedy).removing(hosts.iter().map(record));
-                return finding.publishing([Record::mx(domain, PREFERENCE, relay)]);
+                let finding = builder
+                    .warn(found, remedy)
+                    .with_records_to_remove(hosts.iter().map(record));
+                return finding.with_records_to_publish([Record::mx(domain, PREFERENCE, relay)]);
             }
         }
     }
-    about.pass(format!("mail goes to {names}"))
+    builder.pass(format!("mail goes to {names}"))
 }
 
 /// Resolves an MX target. A null MX or an IP literal has no addresses.

@@ -9,12 +9,12 @@ use futures::future::{join, join_all};
 use resource::HostnameCandidates;
 
 use crate::finding::FindingBuilder;
-use crate::{Check, Finding, Record, Subject, Verdict, comma_separated, records};
+use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated, records};
 
 /// The public source addresses of outgoing mail, or the reason that they are unknown.
 pub(crate) type SourceAddresses = Result<Vec<IpAddr>, String>;
 
-pub(crate) async fn sources(resolver: &Resolver, subject: &Subject) -> SourceAddresses {
+pub(crate) async fn sources(resolver: &Resolver, subject: &CheckTarget) -> SourceAddresses {
     let mut all = match &subject.ehlo {
         Some(name) if subject.addresses.is_empty() => addresses_of(resolver, name).await?,
         _ => subject.addresses.clone(),
@@ -47,7 +47,7 @@ fn is_private(address: &IpAddr) -> bool {
 
 pub(crate) async fn check(
     resolver: &Resolver,
-    subject: &Subject,
+    subject: &CheckTarget,
     sources: &SourceAddresses,
 ) -> Vec<Finding> {
     if subject.indirect {
@@ -92,58 +92,60 @@ fn is_qualified(name: &str) -> bool {
         machine: Some(name),
         ..HostnameCandidates::default()
     };
-    names.decide().qualified
+    names.select().qualified
 }
 
-async fn ehlo(resolver: &Resolver, subject: &Subject, ours: &[IpAddr]) -> Finding {
+async fn ehlo(resolver: &Resolver, subject: &CheckTarget, ours: &[IpAddr]) -> Finding {
     let Some(name) = &subject.ehlo else {
         let remedy =
             "Give the relay's name with --ehlo, or resources that have a hostname with -f.";
         return FindingBuilder(Check::Ehlo, &subject.domain)
             .warn("not checked: no name is known", remedy);
     };
-    let about = FindingBuilder(Check::Ehlo, name);
+    let builder = FindingBuilder(Check::Ehlo, name);
     if !is_qualified(name) {
         let domain = &subject.domain;
         let remedy =
             format!("Give the relay a name like mail.{domain}: spec.hostname of the RelayCluster.");
-        return about.fail("other servers cannot know this name", remedy);
+        return builder.fail("other servers cannot know this name", remedy);
     }
     let found = match addresses_of(resolver, name).await {
         Ok(found) => found,
-        Err(reason) => return about.unknown(&reason),
+        Err(reason) => return builder.unknown(&reason),
     };
-    let lacking: Vec<&IpAddr> = ours.iter().filter(|one| !found.contains(one)).collect();
+    let missing: Vec<&IpAddr> = ours.iter().filter(|one| !found.contains(one)).collect();
     let (verdict, text) = match found.iter().all(is_private) {
         true => (Verdict::Fail, "the name has no public address".to_owned()),
-        false if lacking.is_empty() => {
-            return about.pass(format!("leads to {}", comma_separated(&found)));
+        false if missing.is_empty() => {
+            return builder.pass(format!("leads to {}", comma_separated(&found)));
         }
         false => (
             Verdict::Warn,
-            format!("the name does not lead to {}", comma_separated(&lacking)),
+            format!("the name does not lead to {}", comma_separated(&missing)),
         ),
     };
-    let records = lacking.iter().map(|one| Record::address(name, **one));
+    let records = missing.iter().map(|one| Record::address(name, **one));
     let mut remedy = "Publish for the name each address that mail leaves from.".to_owned();
     let takes_mail = subject.inbound || subject.return_path.is_some();
     if takes_mail && subject.mx == subject.ehlo {
         remedy += " Mail also comes in under this name, so senders will try these addresses: if they take no mail, give the \
                    DeliveryPool a spec.egress.hostname of its own instead.";
     }
-    about.fault(verdict, text, remedy).publishing(records)
+    builder
+        .problem(verdict, text, remedy)
+        .with_records_to_publish(records)
 }
 
 async fn check_reverse_name(resolver: &Resolver, address: IpAddr, ehlo: Option<&str>) -> Finding {
     let shown = address.to_string();
-    let about = FindingBuilder(Check::Ptr, &shown);
+    let builder = FindingBuilder(Check::Ptr, &shown);
     let result = iprev::check(resolver, address).await;
     let names = comma_separated(&result.names);
     let is_ehlo = ehlo.is_some_and(|ehlo| result.names.iter().any(|name| name == ehlo));
     let (verdict, found) = match result.outcome {
-        Outcome::TempError => return about.unknown(result.reason.as_deref().unwrap_or(&shown)),
+        Outcome::TempError => return builder.unknown(result.reason.as_deref().unwrap_or(&shown)),
         Outcome::Pass if is_ehlo || ehlo.is_none() => {
-            return about.pass(format!("{names}, which leads back to the address"));
+            return builder.pass(format!("{names}, which leads back to the address"));
         }
         Outcome::Pass => (
             Verdict::Warn,
@@ -156,19 +158,19 @@ async fn check_reverse_name(resolver: &Resolver, address: IpAddr, ehlo: Option<&
         ),
     };
     match ehlo {
-        Some(ehlo) if is_ehlo => about
-            .fault(verdict, found, "Publish the address for that name.")
-            .publishing([Record::address(ehlo, address)]),
+        Some(ehlo) if is_ehlo => builder
+            .problem(verdict, found, "Publish the address for that name.")
+            .with_records_to_publish([Record::address(ehlo, address)]),
         Some(ehlo) => {
             let remedy = "Set this reverse name where you got the address: the zone is your hosting provider's.";
-            about
-                .fault(verdict, found, remedy)
-                .removing(result.names.iter().map(|name| Record::ptr(address, name)))
-                .publishing([Record::ptr(address, ehlo)])
+            builder
+                .problem(verdict, found, remedy)
+                .with_records_to_remove(result.names.iter().map(|name| Record::ptr(address, name)))
+                .with_records_to_publish([Record::ptr(address, ehlo)])
         }
         None => {
             let remedy = "Give the address the relay's public name as its reverse name. With --ehlo the records are printed here.";
-            about.fault(verdict, found, remedy)
+            builder.problem(verdict, found, remedy)
         }
     }
 }

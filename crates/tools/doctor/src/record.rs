@@ -9,7 +9,7 @@ const STRING_BYTES_MAX: usize = 255;
 /// One record. `Display` gives its line in a zone file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The fully qualified owner name, without a trailing dot.
+    /// The record's fully qualified DNS name, without a trailing dot.
     pub name: String,
     /// `TXT`, `MX`, `A`, `AAAA` or `PTR`.
     pub kind: &'static str,

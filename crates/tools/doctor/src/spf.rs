@@ -10,7 +10,7 @@ use futures::future::{join, join_all};
 
 use crate::finding::FindingBuilder;
 use crate::names::SourceAddresses;
-use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
+use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated};
 
 /// A reserved address (RFC 6890) that no sender uses. Checking it evaluates a record to its end.
 const UNAUTHORIZED_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
@@ -20,23 +20,23 @@ const DEFAULT_ALL_TERM: &str = "~all";
 
 pub(crate) async fn check(
     resolver: &Resolver,
-    subject: &Subject,
+    subject: &CheckTarget,
     sources: &SourceAddresses,
 ) -> Finding {
-    // Receivers check the domain in MAIL FROM (section 2.4).
+    // Receivers check the domain in MAIL FROM (RFC 7208 section 2.4).
     let domain = subject.return_path.as_ref().unwrap_or(&subject.domain);
-    let about = FindingBuilder(Check::Spf, domain);
+    let builder = FindingBuilder(Check::Spf, domain);
     let ours = match sources {
         Ok(ours) => ours,
-        Err(reason) => return about.unknown(reason),
+        Err(reason) => return builder.unknown(reason),
     };
-    let mut records = match crate::txt(resolver, domain).await {
+    let mut records = match crate::lookup_txt(resolver, domain).await {
         Ok(records) => records,
-        Err(reason) => return about.unknown(&reason),
+        Err(reason) => return builder.unknown(&reason),
     };
     records.retain(|record| spf::is_record(record));
     if records.is_empty() {
-        return missing_record_finding(about, subject, ours);
+        return missing_record_finding(builder, subject, ours);
     }
     let helo = subject.ehlo.as_ref().unwrap_or(domain);
     let evaluate = |address: IpAddr| spf::check(resolver, address, helo, domain);
@@ -44,36 +44,41 @@ pub(crate) async fn check(
     let (results, unauthorized) = join(each, evaluate(UNAUTHORIZED_IP)).await;
     let mut all = results.iter().chain([&unauthorized]);
     if let Some(result) = all.find(|result| result.outcome == Outcome::TempError) {
-        return about.unknown(&problem(result));
+        return builder.unknown(&describe_problem(result));
     }
     let is_open = unauthorized.outcome == Outcome::Pass;
-    let lacking = ours.iter().zip(&results);
-    let lacking = lacking.filter(|(_, result)| is_open || result.outcome != Outcome::Pass);
-    let lacking: Vec<IpAddr> = lacking.map(|(address, _)| *address).collect();
+    let not_allowed = ours.iter().zip(&results);
+    let not_allowed = not_allowed.filter(|(_, result)| is_open || result.outcome != Outcome::Pass);
+    let not_allowed: Vec<IpAddr> = not_allowed.map(|(address, _)| *address).collect();
     let mut broken = results.iter().chain([&unauthorized]);
     let found = match broken.find(|result| result.outcome == Outcome::PermError) {
-        Some(result) if lacking.is_empty() && !ours.is_empty() => {
-            format!("permerror for other senders: {}", problem(result))
+        Some(result) if not_allowed.is_empty() && !ours.is_empty() => {
+            format!("permerror for other senders: {}", describe_problem(result))
         }
-        Some(result) => format!("permerror: {}", problem(result)),
+        Some(result) => format!("permerror: {}", describe_problem(result)),
         None if is_open => "the record allows every address of the Internet".to_owned(),
-        None if !lacking.is_empty() => {
-            format!("the record does not allow {}", comma_separated(&lacking))
+        None if !not_allowed.is_empty() => {
+            format!(
+                "the record does not allow {}",
+                comma_separated(&not_allowed)
+            )
         }
-        None if !ours.is_empty() => return about.pass(format!("allows {}", comma_separated(ours))),
+        None if !ours.is_empty() => {
+            return builder.pass(format!("allows {}", comma_separated(ours)));
+        }
         None if subject.indirect => {
-            return about.pass("the record is valid; the relay's addresses need not be in it");
+            return builder.pass("the record is valid; the relay's addresses need not be in it");
         }
         None => {
             let found = "the record is valid; not checked whether it allows the relay";
-            return about.warn(found, "Name the relay's addresses with --address.");
+            return builder.warn(found, "Name the relay's addresses with --address.");
         }
     };
-    let verdict = match lacking.is_empty() && !ours.is_empty() {
+    let verdict = match not_allowed.is_empty() && !ours.is_empty() {
         true => Verdict::Warn,
         false => Verdict::Fail,
     };
-    let (text, dropped) = repaired(resolver, &records, &lacking).await;
+    let (text, dropped) = merge_records(resolver, &records, &not_allowed).await;
     let mut remedy = Vec::new();
     let changes = records != [text.as_bytes()];
     if changes {
@@ -97,15 +102,15 @@ pub(crate) async fn check(
         ),
         _ => {}
     }
-    about
-        .fault(verdict, found, remedy.join(" "))
-        .removing(Record::txts(domain, &records))
-        .publishing([Record::txt(domain, text)])
+    builder
+        .problem(verdict, found, remedy.join(" "))
+        .with_records_to_remove(Record::txts(domain, &records))
+        .with_records_to_publish([Record::txt(domain, text)])
 }
 
 fn missing_record_finding(
-    about: FindingBuilder<'_>,
-    subject: &Subject,
+    builder: FindingBuilder<'_>,
+    subject: &CheckTarget,
     ours: &[IpAddr],
 ) -> Finding {
     let found = "there is no SPF record";
@@ -114,16 +119,18 @@ fn missing_record_finding(
             true => "Publish the record that the provider who sends the domain's mail asks for.",
             false => "Name the relay's addresses with --address to see the record to publish.",
         };
-        return about.fail(found, remedy);
+        return builder.fail(found, remedy);
     }
     let terms: Vec<String> = ours.iter().map(ip_term).collect();
     let text = format!("v=spf1 {} {DEFAULT_ALL_TERM}", terms.join(" "));
     let remedy = "Publish this record. Add any other senders of this domain to it.";
-    let record = Record::txt(about.1, text);
-    about.fail(found, remedy).publishing([record])
+    let record = Record::txt(builder.1, text);
+    builder
+        .fail(found, remedy)
+        .with_records_to_publish([record])
 }
 
-fn problem(result: &SpfResult) -> String {
+fn describe_problem(result: &SpfResult) -> String {
     let problem = result.problem.as_ref();
     problem.map_or_else(|| result.outcome.to_string(), ToString::to_string)
 }
@@ -137,7 +144,7 @@ fn ip_term(address: &IpAddr) -> String {
 
 /// Merges `records` into one, and returns it with the unusable terms that were dropped. `addresses`
 /// come first, so that no earlier lookup or term can fail.
-async fn repaired(
+async fn merge_records(
     resolver: &Resolver,
     records: &[Vec<u8>],
     addresses: &[IpAddr],
@@ -151,7 +158,7 @@ async fn repaired(
         for (term, usable) in terms.into_iter().zip(usable) {
             let lower = term.to_ascii_lowercase();
             let is_known = |other: &String| match lower.starts_with("exp=") {
-                // Section 6: a modifier may appear only once.
+                // A modifier may appear only once (RFC 7208 section 6).
                 true => other.to_ascii_lowercase().starts_with("exp="),
                 false => other.eq_ignore_ascii_case(term),
             };
@@ -168,7 +175,7 @@ async fn repaired(
             }
         }
     }
-    // Section 6.1: `redirect` is ignored if the record has `all`.
+    // `redirect` is ignored if the record has `all` (RFC 7208 section 6.1).
     kept.push(
         end.or(redirect)
             .unwrap_or_else(|| DEFAULT_ALL_TERM.to_owned()),
@@ -192,7 +199,8 @@ fn strip_zero_width(record: &[u8]) -> String {
 /// to be missing.
 async fn is_usable(resolver: &Resolver, term: &str) -> bool {
     const PROBE: &str = "probe.example";
-    // A record's syntax is checked as a whole before any term is evaluated (section 4.6).
+    // Check the term's syntax without lookups by placing it after `+all`. A record is parsed as a
+    // whole before any term is evaluated (RFC 7208 section 4.6).
     let probe = Scripted::new().with_txt(PROBE, &[&format!("v=spf1 +all {term}")]);
     let alone = spf::check(&Resolver::scripted(probe), UNAUTHORIZED_IP, PROBE, PROBE).await;
     if alone.outcome != Outcome::Pass {
@@ -202,7 +210,7 @@ async fn is_usable(resolver: &Resolver, term: &str) -> bool {
     let bare = lower.trim_start_matches(['+', '-', '~', '?']);
     let target = bare.strip_prefix("include:");
     match target.or(bare.strip_prefix("redirect=")) {
-        Some(target) if !target.contains('%') => match crate::txt(resolver, target).await {
+        Some(target) if !target.contains('%') => match crate::lookup_txt(resolver, target).await {
             Ok(records) => records.iter().any(|record| spf::is_record(record)),
             Err(_) => true,
         },

@@ -10,19 +10,23 @@ use tls_policy::sts::{self, Mode, Policy, RecordError};
 use crate::finding::FindingBuilder;
 use crate::{Check, Doctor, Finding, PolicyFile, Record, Verdict, comma_separated};
 
-/// Minimum `max_age`. A shorter one leaves senders unprotected between messages (section 3.2
-/// expects weeks).
+/// Minimum `max_age` of an MTA-STS policy. A shorter one leaves senders unprotected between
+/// messages (RFC 8461 section 3.2 expects weeks).
 const MAX_AGE_MIN: Duration = Duration::from_secs(86_400);
 /// The `max_age` of a proposed policy: one week.
 const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 
 pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let (resolver, name) = (&doctor.resolver, sts::record_name(domain));
-    let about = FindingBuilder(Check::MtaSts, &name);
-    let (records, hosts) = join(crate::txt(resolver, &name), resolver.mx_records(domain)).await;
+    let builder = FindingBuilder(Check::MtaSts, &name);
+    let (records, hosts) = join(
+        crate::lookup_txt(resolver, &name),
+        resolver.mx_records(domain),
+    )
+    .await;
     let (mut records, hosts) = match (records, crate::records(hosts)) {
         (Ok(records), Ok(hosts)) => (records, hosts),
-        (Err(reason), _) | (_, Err(reason)) => return about.unknown(&reason),
+        (Err(reason), _) | (_, Err(reason)) => return builder.unknown(&reason),
     };
     let mut hosts: Vec<String> = hosts.into_iter().map(|mx| mx.host).collect();
     // Invalid host names are reported by the MX check and do not belong in a policy.
@@ -30,7 +34,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     hosts.sort();
     hosts.dedup();
     if hosts.is_empty() {
-        return about.pass("not needed: the domain has no MX host");
+        return builder.pass("not needed: the domain has no MX host");
     }
     let announced = sts::Record::from_txt_records(&records);
     // Ignore TXT records that come from a wildcard or serve another purpose.
@@ -41,12 +45,13 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
             .any(|word| word == b"v=sts")
     });
     let host = sts::policy_host(domain);
-    // Section 3.1: senders fetch a policy again when the id changes.
+    // Derive the record's id from the policy, because senders fetch a policy again when the id
+    // changes (RFC 8461 section 3.1).
     let announce = |finding: Finding, policy: &Policy| {
         let id = xxhash_rust::xxh3::xxh3_64(policy.to_string().as_bytes());
         finding
-            .removing(Record::txts(&name, &records))
-            .publishing([Record::txt(&name, format!("v=STSv1; id={id:016x}"))])
+            .with_records_to_remove(Record::txts(&name, &records))
+            .with_records_to_publish([Record::txt(&name, format!("v=STSv1; id={id:016x}"))])
     };
     let serve = |verdict: Verdict, found: String, policy: Policy| {
         let mut remedy = format!(
@@ -59,11 +64,15 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
             url: format!("https://{host}{}", sts::POLICY_PATH),
             text: policy.to_string(),
         });
-        let finding = announce(about.fault(verdict, found, remedy), &policy);
-        Finding { serve, ..finding }
+        let finding = announce(builder.problem(verdict, found, remedy), &policy);
+        Finding {
+            policy_file: serve,
+            ..finding
+        }
     };
-    // Testing mode blocks no mail, whatever certificates the hosts have.
-    let first = Policy {
+    // Propose testing mode for a new policy. It blocks no mail, whatever certificates the MX hosts
+    // have.
+    let initial_policy = Policy {
         mode: Mode::Testing,
         mx: hosts.clone(),
         max_age: MAX_AGE,
@@ -73,17 +82,19 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let (proxies, port) = (&doctor.proxies, doctor.policy_port);
     let mut policy = match fetch(domain, resolver, proxies, &doctor.tls, port).await {
         Ok(policy) => policy,
-        Err(_) if is_missing => return serve(Verdict::Warn, unprotected.to_owned(), first),
+        Err(_) if is_missing => {
+            return serve(Verdict::Warn, unprotected.to_owned(), initial_policy);
+        }
         Err(reason) if !reason.is_temporary() => {
             return serve(
                 Verdict::Fail,
                 format!("no policy from {host}: {reason}"),
-                first,
+                initial_policy,
             );
         }
         Err(reason) => {
             let remedy = format!("Check that {host} answers HTTPS from here, and try again.");
-            return about.fault(
+            return builder.problem(
                 Verdict::Unknown,
                 format!("no answer from {host}: {reason}"),
                 remedy,
@@ -93,9 +104,9 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let remedy = "Publish this record as the name's only one.";
     let unannounced = match &announced {
         Err(fault) if !is_missing => {
-            about.fail(format!("senders cannot use the record: {fault}"), remedy)
+            builder.fail(format!("senders cannot use the record: {fault}"), remedy)
         }
-        _ => about.warn(unprotected, remedy),
+        _ => builder.warn(unprotected, remedy),
     };
     // Only propose a record for the existing policy if the policy has no problems.
     hosts.retain(|host| !policy.allows(host));
@@ -105,7 +116,13 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         comma_separated(&hosts)
     );
     let (verdict, found) = match mode {
-        Mode::None => return serve(Verdict::Warn, "the policy has mode none".to_owned(), first),
+        Mode::None => {
+            return serve(
+                Verdict::Warn,
+                "the policy has mode none".to_owned(),
+                initial_policy,
+            );
+        }
         Mode::Enforce if !hosts.is_empty() => (Verdict::Fail, left_out),
         Mode::Testing if !hosts.is_empty() => (Verdict::Warn, left_out),
         _ if policy.max_age < MAX_AGE_MIN => {
@@ -116,8 +133,8 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
             )
         }
         _ if announced.is_err() => return announce(unannounced, &policy),
-        Mode::Testing => return about.pass("mode testing: valid, and not yet enforced"),
-        Mode::Enforce => return about.pass("mode enforce, for every MX host"),
+        Mode::Testing => return builder.pass("mode testing: valid, and not yet enforced"),
+        Mode::Enforce => return builder.pass("mode enforce, for every MX host"),
     };
     policy.mx.extend(hosts);
     serve(verdict, found, policy)

@@ -1,4 +1,5 @@
-//! The part of Mailpit's API that tests use, with `wait` and `after` added.
+//! The subset of Mailpit's HTTP API that test suites use, extended with the `wait` and `after`
+//! query parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::{App, content};
 
 /// Mailpit's default page size.
 const DEFAULT_LIMIT: usize = 50;
-/// Maximum `wait`, so that an abandoned request ends.
+/// Maximum value of the `wait` query parameter, so that an abandoned long-poll request ends.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 pub(crate) fn routes() -> Router<App> {
@@ -40,13 +41,13 @@ pub(crate) fn routes() -> Router<App> {
 async fn info(State(app): State<App>) -> Response {
     let all = app.inbox.entries();
     let bytes: u64 = all.iter().map(|entry| entry.summary.bytes).sum();
-    respond(&json!({
+    json_response(&json!({
         "Version": env!("CARGO_PKG_VERSION"),
         "LatestVersion": "",
         "Database": app.inbox.dir().display().to_string(),
         "DatabaseSize": bytes,
         "Messages": all.len(),
-        "Unread": unread(&all),
+        "Unread": count_unread(&all),
         "Tags": tags(&all),
         "RuntimeStats": { "Uptime": app.inbox.uptime().as_secs() },
     }))
@@ -63,8 +64,8 @@ async fn search(State(app): State<App>, uri: Uri) -> Result<Response, Error> {
 }
 
 async fn listing(inbox: &Inbox, query: Query, params: &Params) -> Result<Response, Error> {
-    let start = number(params, "start")?.unwrap_or(0);
-    let limit = match number(params, "limit")? {
+    let start = parse_number_param(params, "start")?.unwrap_or(0);
+    let limit = match parse_number_param(params, "limit")? {
         Some(0) => usize::MAX,
         limit => limit.unwrap_or(DEFAULT_LIMIT),
     };
@@ -81,12 +82,12 @@ async fn listing(inbox: &Inbox, query: Query, params: &Params) -> Result<Respons
         })
         .collect();
     let tags: BTreeSet<&str> = tags(&all).into_keys().collect();
-    Ok(respond(&json!({
+    Ok(json_response(&json!({
         "total": all.len(),
-        "unread": unread(&all),
+        "unread": count_unread(&all),
         "count": messages.len(),
         "messages_count": found.len(),
-        "messages_unread": unread(&found),
+        "messages_unread": count_unread(&found),
         "start": start,
         "tags": tags,
         "messages": messages,
@@ -151,7 +152,7 @@ async fn message(
         "Links": links,
         "Errors": "",
     });
-    Ok(respond(&fields))
+    Ok(json_response(&fields))
 }
 
 async fn raw(State(app): State<App>, Path(id): Path<String>, uri: Uri) -> Result<Response, Error> {
@@ -170,7 +171,8 @@ async fn headers(
     for (name, value) in message.fields {
         fields.entry(canonical_name(&name)).or_default().push(value);
     }
-    // A mailbox adds these two on final delivery. The Python client requires Delivered-To.
+    // Add Return-Path and Delivered-To, as a mailbox does on final delivery. Mailpit's Python
+    // client requires Delivered-To.
     let envelope = &summary.envelope;
     fields
         .entry("Return-Path".into())
@@ -178,7 +180,7 @@ async fn headers(
     fields
         .entry("Delivered-To".into())
         .or_insert_with(|| envelope.recipients.clone());
-    Ok(respond(&json!(fields)))
+    Ok(json_response(&json!(fields)))
 }
 
 async fn part(
@@ -213,7 +215,7 @@ impl Change {
         if body.starts_with(b"{") {
             return serde_json::from_slice(body).map_err(|_| invalid());
         }
-        // The Python client sends a form.
+        // Mailpit's Python client sends a URL-encoded form instead of JSON.
         let form = Params::parse(body);
         let ids: Vec<String> = form.all("ids").map(str::to_owned).collect();
         let read = form.get("read").or(form.get("Read"));
@@ -228,7 +230,8 @@ impl Change {
         })
     }
 
-    /// As in Mailpit, no ids and no search means every message.
+    /// Returns the IDs of the messages to change. As in Mailpit, a request with no IDs and no
+    /// search selects every message.
     async fn select(self, inbox: &Inbox) -> Result<Vec<String>, Error> {
         if let Some(ids) = self.ids.filter(|ids| !ids.is_empty()) {
             return Ok(ids);
@@ -238,7 +241,7 @@ impl Change {
     }
 }
 
-/// Searches with the request's `after` and `wait`.
+/// Returns the messages that match `query`, applying the request's `after` and `wait` parameters.
 async fn find(inbox: &Inbox, mut query: Query, params: &Params) -> Result<Vec<Entry>, Error> {
     if let Some(after) = params.get("after") {
         parse_id(after).ok_or(Error::invalid("after", "the ID of a message"))?;
@@ -275,7 +278,7 @@ fn required_query(params: &Params) -> Result<Query, Error> {
     Query::parse(params.get("query").ok_or(missing)?)
 }
 
-fn number(params: &Params, name: &'static str) -> Result<Option<usize>, Error> {
+fn parse_number_param(params: &Params, name: &'static str) -> Result<Option<usize>, Error> {
     let parsed = params.get(name).map(str::parse::<usize>).transpose();
     parsed.map_err(|_| Error::invalid(name, "a whole number"))
 }
@@ -311,7 +314,7 @@ fn part_fields(part: &Part) -> Value {
     })
 }
 
-fn unread(entries: &[Entry]) -> usize {
+fn count_unread(entries: &[Entry]) -> usize {
     entries.iter().filter(|entry| !entry.is_read).count()
 }
 
@@ -324,7 +327,7 @@ fn tags(entries: &[Entry]) -> BTreeMap<&str, usize> {
     counts
 }
 
-/// Mailpit spells field names as Go does: `Message-Id`, `Dkim-Signature`.
+/// Capitalizes a header field name as Go and Mailpit do: `Message-Id`, `Dkim-Signature`.
 fn canonical_name(name: &str) -> String {
     let mut previous = '-';
     let letters = name.chars().map(|c| {
@@ -348,7 +351,7 @@ fn timestamp(ms: u64) -> String {
     )
 }
 
-fn respond(value: &Value) -> Response {
+fn json_response(value: &Value) -> Response {
     (
         [(header::CONTENT_TYPE, "application/json")],
         value.to_string(),

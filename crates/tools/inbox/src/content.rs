@@ -29,7 +29,8 @@ const PASSIVE_TYPES: [&str; 9] = [
     "text/csv",
     "text/plain",
 ];
-/// Bytes of images inlined into one page. A small message could name one image a million times.
+/// Maximum bytes of images inlined into one page. A small message could reference one image a
+/// million times.
 const INLINED_BYTES_MAX: usize = 48 * 1024 * 1024;
 
 /// Returns the response with the HTML body, for the iframe.
@@ -94,8 +95,9 @@ fn respond(media_type: &str, policy: &str, disposition: &str, body: Vec<u8>) -> 
     (headers, body).into_response()
 }
 
-/// Renames start tags to `param`, which is invisible and has no effect. A tag name cannot be
-/// encoded, so looking after every `<` finds them all without parsing HTML.
+/// Disables unsafe HTML elements by renaming their start tags to `param`, which is invisible and
+/// has no effect. A tag name cannot be encoded, so checking the text after every `<` finds them all
+/// without parsing HTML.
 fn disable_elements(html: &str) -> String {
     let mut pieces = html.split('<');
     let mut result = pieces.next().unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! The list of messages, and deleting from it.
+//! The inbox page that lists messages, and its delete actions.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::search::Query;
 use crate::store::Entry;
 
 const PAGE_ROWS: usize = 50;
-/// Characters of a message's text in its row: about one line.
+/// Maximum characters of a message's text previewed in the message list: about one line.
 const PREVIEW_CHARS: usize = 90;
 
 pub(crate) fn routes() -> Router<App> {
@@ -61,7 +61,7 @@ async fn list(State(app): State<App>, uri: Uri) -> Response {
     page.render(&app.site, content)
 }
 
-/// One page of the messages that are older than the id `before`.
+/// Renders one page of the messages that are older than the ID `before`.
 fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Markup {
     let Some(newest) = found.first() else {
         if !search.is_empty() {
@@ -91,7 +91,7 @@ fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Ma
     let rows = html! { @for entry in shown { (row(entry, search, now)) } };
     html! {
         div.toolbar {
-            span.grow.muted { (count(found.len())) ", " (web::number(unread as u64)) " unread" }
+            span.grow.muted { (format_message_count(found.len())) ", " (web::format_number(unread as u64)) " unread" }
             a.button.danger href=(delete) {
                 @if search.is_empty() { "Delete all" } @else { "Delete all matches" }
             }
@@ -145,7 +145,7 @@ fn row(entry: &Entry, search: &str, now: u64) -> Markup {
     }
 }
 
-/// Deletes one message, and then shows the list for `search`.
+/// Renders a button that deletes one message and then redirects to the list filtered by `search`.
 pub(crate) fn delete_button(id: &str, title: &str, search: &str) -> Markup {
     html! {
         form.inline method="post" action="/inbox/delete" {
@@ -156,13 +156,14 @@ pub(crate) fn delete_button(id: &str, title: &str, search: &str) -> Markup {
     }
 }
 
-fn count(messages: usize) -> String {
+fn format_message_count(messages: usize) -> String {
     let noun = if messages == 1 { "message" } else { "messages" };
-    format!("{} {noun}", web::number(messages as u64))
+    format!("{} {noun}", web::format_number(messages as u64))
 }
 
-/// The matches up to the id `until`. Mail that arrived after the list was drawn is not deleted.
-async fn selection(app: &App, params: &Params) -> Result<Vec<String>, Error> {
+/// Returns the IDs of the messages that match the search, up to the ID in the `until` parameter, so
+/// that mail that arrived after the list was rendered is not deleted.
+async fn ids_to_delete(app: &App, params: &Params) -> Result<Vec<String>, Error> {
     let until = params.get("until").unwrap_or_default();
     let query = Query::parse(params.get("q").unwrap_or_default())?;
     let mut ids = app.inbox.find_ids(query).await?;
@@ -172,8 +173,8 @@ async fn selection(app: &App, params: &Params) -> Result<Vec<String>, Error> {
 
 async fn confirm(State(app): State<App>, uri: Uri) -> Response {
     let params = Params::from_uri(&uri);
-    let messages = match selection(&app, &params).await {
-        Ok(ids) => count(ids.len()),
+    let messages = match ids_to_delete(&app, &params).await {
+        Ok(ids) => format_message_count(ids.len()),
         Err(error) => return error.page(&app.site),
     };
     let search = params.get("q").unwrap_or_default();
@@ -201,7 +202,7 @@ async fn delete(State(app): State<App>, body: Bytes) -> Response {
 async fn delete_selected(app: &App, form: &Params) -> Result<(), Error> {
     let ids = match form.get("id") {
         Some(id) => vec![id.to_owned()],
-        None => selection(app, form).await?,
+        None => ids_to_delete(app, form).await?,
     };
     Ok(app.inbox.delete(ids).await?)
 }

@@ -29,7 +29,7 @@ pub(crate) struct Contact {
 }
 
 /// Formats the contacts as in a header field.
-pub(crate) fn join(contacts: &[Contact]) -> String {
+pub(crate) fn format_contacts(contacts: &[Contact]) -> String {
     let texts = contacts.iter().map(|Contact { name, address }| {
         if name.is_empty() {
             address.clone()
@@ -52,10 +52,10 @@ pub(crate) struct Contacts {
 
 /// An attachment or an inline part. An attached message is one part.
 pub(crate) struct Part {
-    /// Its position in the tree of multiparts, such as `1.2`.
+    /// The part's position in the MIME tree, such as `1.2`.
     pub(crate) id: String,
     pub(crate) file_name: String,
-    /// In lower case, without parameters.
+    /// The media type in lower case, without parameters.
     pub(crate) media_type: String,
     pub(crate) content_id: String,
     pub(crate) is_inline: bool,
@@ -64,7 +64,7 @@ pub(crate) struct Part {
 
 #[derive(Default)]
 pub(crate) struct Message {
-    /// Names and unfolded values as they were sent, in order.
+    /// Header field names and unfolded values as they were sent, in order.
     pub(crate) fields: Vec<(String, String)>,
     pub(crate) contacts: Contacts,
     pub(crate) subject: String,
@@ -79,7 +79,8 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Decodes as much as it can. It never fails, because broken mail must be visible too.
+    /// Decodes as much of a raw message as possible. Never fails, because the inbox must show
+    /// malformed mail too.
     pub(crate) fn parse(raw: &[u8]) -> Message {
         let mut message = Message::default();
         let (header, _) = split_header(raw);
@@ -195,7 +196,8 @@ impl Message {
         }
     }
 
-    /// Returns false if the multipart cannot be split. It then counts as one attachment.
+    /// Decodes the child parts of a multipart. Returns false if the multipart cannot be split, in
+    /// which case it counts as one attachment.
     fn collect_children(&mut self, body: &[u8], boundary: &str, id: &str, depth: usize) -> bool {
         if depth == DEPTH_MAX {
             self.is_incomplete = true;
@@ -225,7 +227,7 @@ fn contacts(field: Option<&Address<'_>>) -> Vec<Contact> {
     contacts.collect()
 }
 
-/// Splits after the first empty line.
+/// Splits a MIME entity into header and body after the first empty line.
 fn split_header(entity: &[u8]) -> (&[u8], &[u8]) {
     let mut at = 0;
     for line in entity.split_inclusive(|byte| *byte == b'\n') {
@@ -237,7 +239,8 @@ fn split_header(entity: &[u8]) -> (&[u8], &[u8]) {
     entity.split_at(at)
 }
 
-/// RFC 2046 section 5.1.1. The line break before a boundary belongs to the boundary.
+/// Splits a multipart body into its parts. The line break before a boundary belongs to the boundary
+/// (RFC 2046 section 5.1.1).
 fn split_multipart<'a>(body: &'a [u8], boundary: &[u8]) -> Vec<&'a [u8]> {
     let mut parts = Vec::new();
     let mut start: Option<usize> = None;

@@ -14,14 +14,15 @@ use web::{Page, Params, Tone};
 
 use crate::error::Error;
 use crate::list_page::delete_button;
-use crate::message::{Message, join};
+use crate::message::{Message, format_contacts};
 use crate::store::LoadedMessage;
 use crate::summary::Summary;
 use crate::{App, content};
 
-/// Bytes of text or source on the page. Browsers take seconds to lay out more.
+/// Maximum bytes of message text or source shown on the page. Browsers take seconds to lay out
+/// more.
 const SHOWN_BYTES_MAX: usize = 512 * 1024;
-/// The values of `view`, with their titles.
+/// The tabs of the message page: each value of the `view` query parameter, with its title.
 const TABS: [(&str, &str); 7] = [
     ("html", "HTML"),
     ("text", "Text"),
@@ -35,14 +36,14 @@ const TABS: [(&str, &str); 7] = [
 pub(crate) fn routes() -> Router<App> {
     Router::new()
         .route("/inbox/{id}", get(show))
-        .route("/inbox/{id}/html", get(frame))
+        .route("/inbox/{id}/html", get(html_iframe))
 }
 
 fn wants_remote_images(params: &Params) -> bool {
     params.get("images") == Some("remote")
 }
 
-async fn frame(
+async fn html_iframe(
     State(app): State<App>,
     Path(id): Path<String>,
     uri: Uri,
@@ -88,7 +89,7 @@ async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error>
             }
         },
         "checks" => {
-            let task = tokio::task::spawn_blocking(move || findings(&raw));
+            let task = tokio::task::spawn_blocking(move || render_findings(&raw));
             task.await.map_err(std::io::Error::other)?
         }
         _ => text(message.text.as_bytes(), "This message has no text part."),
@@ -125,11 +126,11 @@ async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error>
 fn facts(summary: &Summary, message: &Message) -> Markup {
     let contacts = &message.contacts;
     let rows = [
-        ("From", join(&contacts.from)),
-        ("To", join(&contacts.to)),
-        ("Cc", join(&contacts.cc)),
-        ("Bcc", join(&summary.contacts.bcc)),
-        ("Reply-To", join(&contacts.reply_to)),
+        ("From", format_contacts(&contacts.from)),
+        ("To", format_contacts(&contacts.to)),
+        ("Cc", format_contacts(&contacts.cc)),
+        ("Bcc", format_contacts(&summary.contacts.bcc)),
+        ("Reply-To", format_contacts(&contacts.reply_to)),
         ("Tags", summary.tags.join(", ")),
     ];
     let envelope = &summary.envelope;
@@ -139,12 +140,12 @@ fn facts(summary: &Summary, message: &Message) -> Markup {
             dt { "Envelope" }
             dd { "<" (envelope.sender) "> to " (envelope.recipients.join(", ")) }
             dt { "Received" } dd { (web::time(summary.created_ms, unix_ms())) }
-            dt { "Size" } dd { (size(summary.bytes)) }
+            dt { "Size" } dd { (format_size(summary.bytes)) }
         }
     }
 }
 
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes} bytes"),
         1024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1024.0),
@@ -184,7 +185,7 @@ fn text(bytes: &[u8], if_empty: &str) -> Markup {
     html! {
         @if shown.len() < bytes.len() {
             (web::notice(Tone::Neutral, html! {
-                "Showing the first " (size(shown.len() as u64)) ". The download has everything."
+                "Showing the first " (format_size(shown.len() as u64)) ". The download has everything."
             }))
         }
         pre { (String::from_utf8_lossy(shown).into_owned()) }
@@ -215,16 +216,16 @@ fn attachments(id: &str, message: &Message) -> Markup {
                     @if part.is_inline { small { "Inline, cid:" (part.content_id) } }
                 }
                 td { (part.media_type) }
-                td.num { (size(part.content.len() as u64)) }
+                td.num { (format_size(part.content.len() as u64)) }
             }
         }
     };
     web::table("Attachments", &["File", "Type", ">Size"], rows)
 }
 
-/// The results of the message checks, worst first.
-fn findings(raw: &[u8]) -> Markup {
-    let mut all = checks::examine(raw);
+/// Runs the message checks and renders their results, worst first.
+fn render_findings(raw: &[u8]) -> Markup {
+    let mut all = checks::check_message(raw);
     if all.is_empty() {
         return web::empty("The checks found nothing.", html! {});
     }

@@ -1,7 +1,7 @@
 //! Mailpit's search syntax.
 
 use crate::error::Error;
-use crate::message::{Contact, join};
+use crate::message::{Contact, format_contacts};
 use crate::summary::Summary;
 
 /// Maximum terms per search. Each term may scan the text of every message.
@@ -53,21 +53,23 @@ fn parse_term(term: &str) -> Result<Predicate, Error> {
     fn test(test: impl Fn(&Summary) -> bool + Send + Sync + 'static) -> Predicate {
         Box::new(move |summary: &Summary, _: bool| test(summary))
     }
-    fn names(contacts: &[Contact], value: &str) -> bool {
-        join(contacts).to_lowercase().contains(value)
+    fn any_contact_contains(contacts: &[Contact], value: &str) -> bool {
+        format_contacts(contacts).to_lowercase().contains(value)
     }
     let (prefix, rest) = term.split_once(':').unwrap_or_default();
     let value = rest.to_owned();
     Ok(match (prefix, rest) {
-        ("from", _) => test(move |one| names(&one.contacts.from, &value)),
-        ("to", _) => test(move |one| names(&one.contacts.to, &value)),
-        ("cc", _) => test(move |one| names(&one.contacts.cc, &value)),
-        ("bcc", _) => test(move |one| names(&one.contacts.bcc, &value)),
-        ("reply-to", _) => test(move |one| names(&one.contacts.reply_to, &value)),
+        ("from", _) => test(move |one| any_contact_contains(&one.contacts.from, &value)),
+        ("to", _) => test(move |one| any_contact_contains(&one.contacts.to, &value)),
+        ("cc", _) => test(move |one| any_contact_contains(&one.contacts.cc, &value)),
+        ("bcc", _) => test(move |one| any_contact_contains(&one.contacts.bcc, &value)),
+        ("reply-to", _) => test(move |one| any_contact_contains(&one.contacts.reply_to, &value)),
         ("addressed", _) => test(move |one| {
             let all = &one.contacts;
             let lists = [&all.from, &all.to, &all.cc, &all.bcc, &all.reply_to];
-            lists.into_iter().any(|list| names(list, &value))
+            lists
+                .into_iter()
+                .any(|list| any_contact_contains(list, &value))
         }),
         ("subject", _) => test(move |one| one.subject.to_lowercase().contains(&value)),
         ("message-id", _) => test(move |one| {
@@ -106,7 +108,8 @@ fn parse_term(term: &str) -> Result<Predicate, Error> {
     })
 }
 
-/// Milliseconds since the Unix epoch. A time without an offset is in UTC.
+/// Parses a date or time into milliseconds since the Unix epoch. A time without an offset is in
+/// UTC.
 fn parse_time(text: &str) -> Result<u64, Error> {
     let text = text.replace('/', "-").to_uppercase();
     let time = text.parse::<jiff::Timestamp>().ok().or_else(|| {

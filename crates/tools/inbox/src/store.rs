@@ -1,4 +1,4 @@
-//! The newest messages, in a directory.
+//! Stores the newest inbox messages in a directory.
 //!
 //! `ID.message` holds the summary as one line of JSON, followed by the message. An empty `ID.read`
 //! marks the message as read.
@@ -21,7 +21,7 @@ use crate::summary::{Envelope, Summary};
 
 /// Maximum stored messages. A search reads all their summaries.
 const MESSAGES_MAX: usize = 2000;
-/// Total size of the messages that are kept, so that a forgotten inbox cannot fill a disk.
+/// Maximum total bytes of stored messages, so that a forgotten inbox cannot fill a disk.
 const BYTES_MAX: u64 = 512 * 1024 * 1024;
 
 /// A handle to the stored messages.
@@ -33,9 +33,10 @@ struct Store {
     messages_max: usize,
     bytes_max: u64,
     opened: Instant,
-    /// Held during every change, so that messages become visible in the order of their ids.
+    /// The last assigned message ID. The lock is held during every change, so that messages become
+    /// visible in ID order.
     last_id: Mutex<u64>,
-    /// Never held during I/O.
+    /// The stored messages by ID. The lock is never held during I/O.
     index: Mutex<BTreeMap<String, Entry>>,
     changed: watch::Sender<()>,
 }
@@ -238,7 +239,8 @@ impl Store {
             is_read: false,
         };
         self.index.lock().insert(summary.id.clone(), entry);
-        // An error here would make the relay deliver the stored message again.
+        // Only log eviction errors: returning one would make the relay deliver the stored message
+        // again.
         if let Err(error) = self.evict() {
             tracing::warn!(%error, "cannot remove old messages from the inbox");
         }
@@ -291,7 +293,7 @@ impl Store {
     }
 }
 
-/// An id is 16 hexadecimal digits in lower case, so ids sort as their numbers do.
+/// Parses a message ID: 16 lower-case hexadecimal digits, so that IDs sort in numeric order.
 pub(crate) fn parse_id(id: &str) -> Option<u64> {
     u64::from_str_radix(id, 16)
         .ok()
@@ -350,7 +352,7 @@ mod tests {
         assert_eq!(kept(), [(97, false), (3, false)]);
         add(&inbox, 101).await;
         assert_eq!(kept(), [(101, false)]);
-        // The newest message and the damaged file.
+        // Only the newest message and the damaged file remain on disk.
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 }

@@ -4,10 +4,10 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::{Contact, Contacts, Message, join};
+use crate::message::{Contact, Contacts, Message, format_contacts};
 
 /// Maximum searchable bytes of a message's text. They are kept in memory for every message.
-const SEARCHED_BYTES_MAX: usize = 64 * 1024;
+const SEARCH_TEXT_BYTES_MAX: usize = 64 * 1024;
 /// Maximum tags per message. Every API listing includes the tags of all messages.
 const TAGS_MAX: usize = 100;
 /// The length of a snippet in Mailpit's API.
@@ -25,14 +25,15 @@ pub struct Envelope {
 /// A stored message.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Summary {
-    /// Its id in the inbox, which is not its queue id. Ids sort by arrival.
+    /// The message's ID in the inbox, which differs from its queue ID. IDs sort by arrival.
     pub id: String,
     /// The decoded subject. It may contain control characters.
     pub subject: String,
     /// The address in the From field, or else the envelope sender.
     pub from: String,
     pub(crate) envelope: Envelope,
-    /// As in Mailpit, `bcc` includes the envelope recipients that no field names.
+    /// The address fields. As in Mailpit, `bcc` includes the envelope recipients that appear in no
+    /// header field.
     pub(crate) contacts: Contacts,
     pub(crate) message_id: String,
     pub(crate) created_ms: u64,
@@ -46,7 +47,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// The store sets `id` and `created_ms`.
+    /// Builds the summary of a raw message. The store sets `id` and `created_ms` later.
     pub(crate) fn new(envelope: Envelope, content: &[u8]) -> Summary {
         let message = Message::parse(content);
         let mut contacts = message.contacts.clone();
@@ -66,7 +67,7 @@ impl Summary {
         }
 
         let text = message.plain_text();
-        let text = &text[..text.floor_char_boundary(SEARCHED_BYTES_MAX)];
+        let text = &text[..text.floor_char_boundary(SEARCH_TEXT_BYTES_MAX)];
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         let snippet: String = text.chars().take(SNIPPET_CHARS_MAX).collect();
         let mut searched = vec![message.subject.clone(), text];
@@ -77,7 +78,7 @@ impl Summary {
             bcc,
             reply_to,
         } = &contacts;
-        searched.extend([from, to, cc, bcc, reply_to].map(|list| join(list)));
+        searched.extend([from, to, cc, bcc, reply_to].map(|list| format_contacts(list)));
         searched.extend(message.parts.iter().map(|part| part.file_name.clone()));
         let tags = message.field("X-Tags").split(',').map(str::trim);
         let inline_parts = message.parts.iter().filter(|part| part.is_inline).count();

@@ -84,7 +84,7 @@ impl Tenants {
     }
 
     async fn password(&self, tenant: &str) -> Result<Option<String>, TenantError> {
-        // The name comes from the network and becomes part of a path.
+        // Validate the tenant name, because it comes from the network and becomes part of a path.
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
         if !(1..=TENANT_BYTES_MAX).contains(&tenant.len()) || !tenant.bytes().all(is_plain) {
             return Ok(None);
@@ -98,7 +98,7 @@ impl Tenants {
     }
 
     async fn open(&self, tenant: &str) -> Result<(Inbox, Router), TenantError> {
-        // Held while opening, so that a directory is never used by two stores.
+        // Hold the lock while opening the inbox, so that a directory is never used by two stores.
         let mut opened = self.opened.lock().await;
         if let Some(found) = opened.get(tenant) {
             return Ok(found.clone());
@@ -132,7 +132,7 @@ fn pages(inbox: Inbox, tenant: &str) -> Router {
             path: "/inbox",
         }],
     };
-    // This server has no access to the queue.
+    // This server has no access to the queue, so the timeline tab only points to `postroad trace`.
     let timeline: crate::Timeline = Arc::new(|id: String| {
         let hint =
             html! { "To see how the relay handled it, run " code { "postroad trace " (id) } };
@@ -149,7 +149,8 @@ async fn dispatch(State(tenants): State<Tenants>, mut request: Request) -> Respo
     let (tenant, password) = credentials(request.headers()).unwrap_or_default();
     match tenants.log_in(&tenant, &password).await {
         Ok(Some(mut pages)) => {
-            // Otherwise the tenant's router would also see this router's path parameter.
+            // Clear the extensions, or the tenant's router would also see this router's path
+            // parameter.
             request.extensions_mut().clear();
             pages.call(request).await.into_response()
         }

@@ -1,4 +1,4 @@
-//! The pages and the API, through the router and a real directory.
+//! Tests the inbox pages and API through the router, with a real storage directory.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use inbox::{Envelope, Inbox, Options};
 use serde_json::{Value, json};
 use tower_service::Service;
 
-const ORDER: &str = r#"Received: from app ([127.0.0.1])
+const ORDER_MESSAGE: &str = r#"Received: from app ([127.0.0.1])
  by relay with ESMTP id QUEUE1; Thu, 1 Jan 2026 00:00:00 +0000
 From: Shop <shop@example.com>
 To: Ann <ann@example.org>
@@ -105,27 +105,27 @@ impl Server {
         )
     }
 
-    async fn text(&self, path: &str) -> String {
+    async fn get_text(&self, path: &str) -> String {
         let (status, _, body) = self.send("GET", path, "").await;
         assert_eq!(status, 200, "{path}: {body}");
         body
     }
 
-    async fn json(&self, path: &str) -> Value {
-        serde_json::from_str(&self.text(path).await).unwrap()
+    async fn get_json(&self, path: &str) -> Value {
+        serde_json::from_str(&self.get_text(path).await).unwrap()
     }
 }
 
 #[tokio::test]
 async fn the_api_has_mailpits_fields() {
     let server = Server::new();
-    let id = server.add(ORDER).await;
-    let list = server.json("/api/v1/messages").await;
+    let id = server.add(ORDER_MESSAGE).await;
+    let list = server.get_json("/api/v1/messages").await;
     assert_eq!(list["unread"], 1);
     assert_eq!(list["messages"][0]["Snippet"], "Thank you, René");
     assert_eq!(list["messages"][0]["Attachments"], 1);
 
-    let message = server.json("/api/v1/message/latest").await;
+    let message = server.get_json("/api/v1/message/latest").await;
     for (pointer, expected) in [
         ("/ID", json!(id)),
         ("/MessageID", json!("one@example.com")),
@@ -146,17 +146,20 @@ async fn the_api_has_mailpits_fields() {
     ] {
         assert_eq!(message.pointer(pointer), Some(&expected), "{pointer}");
     }
-    let headers = server.json("/api/v1/message/latest/headers").await;
+    let headers = server.get_json("/api/v1/message/latest/headers").await;
     assert_eq!(headers["Message-Id"], json!(["<one@example.com>"]));
     assert_eq!(headers["Delivered-To"][0], "ann@example.org");
-    assert_eq!(server.text("/api/v1/message/latest/part/2.2").await, "abc");
-    assert_eq!(server.json("/api/v1/info").await["Unread"], 0);
+    assert_eq!(
+        server.get_text("/api/v1/message/latest/part/2.2").await,
+        "abc"
+    );
+    assert_eq!(server.get_json("/api/v1/info").await["Unread"], 0);
 }
 
 #[tokio::test]
 async fn searches_select_messages() {
     let server = Server::new();
-    server.add(ORDER).await;
+    server.add(ORDER_MESSAGE).await;
     server.add("Subject: order\n\nyou thank\n").await;
     for (query, count) in [
         ("order", 2),
@@ -177,7 +180,7 @@ async fn searches_select_messages() {
         ("before:2020-01-01T00:00:00Z", 0),
     ] {
         let found = server
-            .json(&web::url("/api/v1/search", &[("query", query)]))
+            .get_json(&web::url("/api/v1/search", &[("query", query)]))
             .await;
         assert_eq!(found["messages_count"], count, "{query}");
     }
@@ -186,7 +189,7 @@ async fn searches_select_messages() {
 #[tokio::test]
 async fn updates_and_deletes_affect_only_selected_messages() {
     let server = Server::new();
-    let first = server.add(ORDER).await;
+    let first = server.add(ORDER_MESSAGE).await;
     let second = server.add("Subject: second\n\n").await;
     server.add("Subject: third\n\n").await;
     server.add("Subject: fourth\n\n").await;
@@ -243,7 +246,7 @@ async fn updates_and_deletes_affect_only_selected_messages() {
             status,
             "{path} {body}"
         );
-        let list = server.json(all).await;
+        let list = server.get_json(all).await;
         assert_eq!(list["total"], total, "{path} {body}");
         assert_eq!(list["unread"], unread, "{path} {body}");
     }
@@ -252,11 +255,11 @@ async fn updates_and_deletes_affect_only_selected_messages() {
 #[tokio::test]
 async fn a_request_waits_for_a_newer_message() {
     let server = Server::new();
-    let old = server.add(ORDER).await;
+    let old = server.add(ORDER_MESSAGE).await;
     let path = format!("/api/v1/message/latest?after={old}");
     assert_eq!(server.send("GET", &path, "").await.0, 404);
     let path = format!("{path}&wait=1m");
-    let (message, new) = tokio::join!(biased; server.json(&path), server.add(ORDER));
+    let (message, new) = tokio::join!(biased; server.get_json(&path), server.add(ORDER_MESSAGE));
     assert_eq!(message["ID"], new);
     assert_eq!(
         server.send("GET", "/api/v1/messages?wait=1h", "").await.0,
@@ -265,9 +268,9 @@ async fn a_request_waits_for_a_newer_message() {
 }
 
 #[tokio::test]
-async fn content_is_never_active() {
+async fn message_content_cannot_run_scripts_or_load_resources() {
     let server = Server::new();
-    let id = server.add(ORDER).await;
+    let id = server.add(ORDER_MESSAGE).await;
     let (_, headers, body) = server.send("GET", &format!("/inbox/{id}/html"), "").await;
     let policy = headers["content-security-policy"].to_str().unwrap();
     assert!(policy.starts_with("sandbox ") && policy.contains("default-src 'none'"));
@@ -295,18 +298,23 @@ async fn content_is_never_active() {
     let (_, headers, body) = server.send("GET", "/api/v1/message/latest/raw", "").await;
     assert_eq!(headers["content-type"], "text/plain; charset=utf-8");
     assert_eq!(headers["x-content-type-options"], "nosniff");
-    assert_eq!(body, ORDER.replace('\n', "\r\n"));
+    assert_eq!(body, ORDER_MESSAGE.replace('\n', "\r\n"));
 }
 
 #[tokio::test]
 async fn pages_show_the_message() {
     let server = Server::new();
-    assert!(server.text("/inbox").await.contains("try-this"));
-    let id = server.add(ORDER).await;
-    assert!(server.text("/inbox").await.contains("Café order &lt;b&gt;"));
+    assert!(server.get_text("/inbox").await.contains("try-this"));
+    let id = server.add(ORDER_MESSAGE).await;
     assert!(
         server
-            .text(&format!("/inbox?before={id}"))
+            .get_text("/inbox")
+            .await
+            .contains("Café order &lt;b&gt;")
+    );
+    assert!(
+        server
+            .get_text(&format!("/inbox?before={id}"))
             .await
             .contains("No older messages.")
     );
@@ -319,7 +327,7 @@ async fn pages_show_the_message() {
         ("timeline", "of QUEUE1"),
         ("checks", "Finding"),
     ] {
-        let page = server.text(&format!("/inbox/{id}?view={view}")).await;
+        let page = server.get_text(&format!("/inbox/{id}?view={view}")).await;
         assert!(page.contains(expected), "{view}: {page}");
     }
     assert_eq!(server.send("GET", "/inbox/unknown", "").await.0, 404);

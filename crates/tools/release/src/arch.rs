@@ -66,7 +66,7 @@ impl fmt::Display for Arch {
 }
 
 /// Joins architecture names with commas.
-pub fn list(architectures: &[Arch]) -> String {
+pub fn join_names(architectures: &[Arch]) -> String {
     let names: Vec<String> = architectures.iter().map(Arch::to_string).collect();
     names.join(",")
 }

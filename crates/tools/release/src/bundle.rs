@@ -10,11 +10,11 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::file::File;
-use crate::workspace::{VERSION, output, root};
+use crate::workspace::{VERSION, root, run_for_stdout};
 
 /// Placeholder for the namespace, which OLM chooses at installation.
 const NAMESPACE: &str = "olm-placeholder";
-/// Kinds that OLM installs from files of their own.
+/// Kubernetes kinds that the Operator Lifecycle Manager installs from standalone manifest files.
 const PLAIN_KINDS: [&str; 6] = [
     "ClusterRole",
     "ConfigMap",
@@ -23,7 +23,8 @@ const PLAIN_KINDS: [&str; 6] = [
     "Role",
     "Service",
 ];
-/// Values of the relay's chart, whose resources are the bundle's examples.
+/// Helm `--set-json` arguments for the relay chart. The rendered resources become the bundle's
+/// examples.
 const EXAMPLES: [&str; 2] = [
     r#"--set-json=domains={"example-com": {"domain": "example.com", "outbound": {}}}"#,
     r#"--set-json=accounts=[{"name": "shop", "secretName": "shop-smtp", "senders": ["example.com"]}]"#,
@@ -79,7 +80,7 @@ pub fn write(settings: &Settings) -> Result<Vec<File>> {
         ));
     }
     for file in &files {
-        file.write_below(directory)?;
+        file.write_under(directory)?;
     }
     Ok(files)
 }
@@ -92,24 +93,25 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
     let chart: Value = serde_saphyr::from_str(&fs::read_to_string(
         root().join("charts/postroad/Chart.yaml"),
     )?)?;
-    let oldest = text(&chart["kubeVersion"])
+    let min_kube_version = text(&chart["kubeVersion"])
         .trim_start_matches(">=")
         .trim_end_matches("-0");
     let repository = format!("--set-json=image.repository={}", json!(repository));
     let digest = format!("--set-json=image.digest={}", json!(digest));
-    // OLM creates aggregated roles itself.
+    // Disable the chart's aggregated roles, because the Operator Lifecycle Manager creates them
+    // itself.
     let values = [
         repository.as_str(),
         digest.as_str(),
         "--set=rbac.aggregate=false",
     ];
-    let (strategy, mut objects) = install_strategy(render("postroad", oldest, &values)?)?;
-    let mut examples = render("postroad-cluster", oldest, &EXAMPLES)?;
+    let (strategy, mut objects) = install_strategy(render("postroad", min_kube_version, &values)?)?;
+    let mut examples = render("postroad-cluster", min_kube_version, &EXAMPLES)?;
     examples.retain(|object| text(&object["apiVersion"]).starts_with("postroad.dev/"));
     let owned: Vec<Value> = objects
         .iter()
         .filter(|object| object["kind"] == "CustomResourceDefinition")
-        .map(owned_kind)
+        .map(owned_crd_entry)
         .collect();
     let modes = [
         "OwnNamespace",
@@ -135,7 +137,7 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
     let spec = json!({
         "displayName": "Postroad", "description": chart["description"], "keywords": chart["keywords"],
         "provider": {"name": "Postroad", "url": chart["home"]},
-        "version": VERSION, "minKubeVersion": oldest, "installModes": modes,
+        "version": VERSION, "minKubeVersion": min_kube_version, "installModes": modes,
         "customresourcedefinitions": {"owned": owned},
         "relatedImages": [{"name": "postroad", "image": image}],
         "install": {"strategy": "deployment", "spec": strategy},
@@ -144,14 +146,15 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// The objects of a chart, without their namespace and Helm's labels and annotations.
+/// Renders a chart with Helm and returns its objects, without their namespace and Helm's labels and
+/// annotations.
 fn render(chart: &str, kubernetes: &str, values: &[&str]) -> Result<Vec<Value>> {
     let mut helm = Command::new("helm");
     helm.args(["template", "postroad"])
         .arg(root().join("charts").join(chart))
         .args(["--namespace", NAMESPACE, "--kube-version", kubernetes])
         .args(values);
-    let yaml = output(&mut helm)?;
+    let yaml = run_for_stdout(&mut helm)?;
     let mut objects: Vec<Value> = serde_saphyr::from_multiple(&yaml)?;
     objects.retain(Value::is_object);
     for object in &mut objects {
@@ -192,9 +195,10 @@ fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
             .any(|object| object["spec"]["template"]["spec"]["serviceAccountName"] == *account);
         let rules = match role {
             Some(role) if runs => objects.remove(role)["rules"].clone(),
-            // Administrators bind this role too, so it stays under its name.
+            // Keep the role as a separate object, because administrators also bind it by name.
             Some(role) => objects[role]["rules"].clone(),
-            // OLM takes rules, not the names of Kubernetes' own roles.
+            // The install strategy takes inline rules and cannot refer to built-in roles, so spell
+            // this role out.
             None if text(name) == "system:auth-delegator" => json!([
                 {"apiGroups": ["authentication.k8s.io"], "resources": ["tokenreviews"], "verbs": ["create"]},
                 {"apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"]},
@@ -223,7 +227,7 @@ fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
     Ok((strategy, rest))
 }
 
-fn owned_kind(definition: &Value) -> Value {
+fn owned_crd_entry(definition: &Value) -> Value {
     let kind = &definition["spec"]["names"]["kind"];
     let version = &definition["spec"]["versions"][0];
     json!({

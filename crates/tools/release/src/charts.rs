@@ -7,18 +7,18 @@ use anyhow::{Context, Result, ensure};
 
 use crate::arch::{self, Arch};
 use crate::file::{File, read_tree};
-use crate::workspace::{DEFAULT_REPOSITORY, output, root};
+use crate::workspace::{DEFAULT_REPOSITORY, root, run_for_stdout};
 
 /// Writes both charts into the directory `out`.
 pub fn package(repository: &str, architectures: &[Arch], out: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     for file in with_defaults(repository, architectures)? {
-        file.write_below(scratch.path())?;
+        file.write_under(scratch.path())?;
     }
     let charts =
         ["postroad", "postroad-cluster"].map(|name| scratch.path().join("charts").join(name));
     let mut helm = Command::new("helm");
-    output(
+    run_for_stdout(
         helm.arg("package")
             .args(charts)
             .arg("--destination")
@@ -27,7 +27,8 @@ pub fn package(repository: &str, architectures: &[Arch], out: &Path) -> Result<(
     .map(drop)
 }
 
-/// The charts' files. The defaults are replaced as text, which keeps the comments.
+/// Returns the chart files with the default repository and architectures replaced. The replacement
+/// is textual, which keeps the YAML comments.
 fn with_defaults(repository: &str, architectures: &[Arch]) -> Result<Vec<File>> {
     let mut files = read_tree("charts", &root().join("charts"))?;
     for (path, old, new) in [
@@ -39,12 +40,12 @@ fn with_defaults(repository: &str, architectures: &[Arch]) -> Result<Vec<File>> 
         (
             "charts/postroad/values.yaml",
             "architectures: [amd64, arm64]".to_owned(),
-            format!("architectures: [{}]", arch::list(architectures)),
+            format!("architectures: [{}]", arch::join_names(architectures)),
         ),
         (
             "charts/postroad-cluster/values.yaml",
             "architectures: [amd64, arm64]".to_owned(),
-            format!("architectures: [{}]", arch::list(architectures)),
+            format!("architectures: [{}]", arch::join_names(architectures)),
         ),
         (
             "charts/postroad-cluster/templates/test.yaml",

@@ -10,7 +10,7 @@ use aws_lc_rs::digest;
 /// A file in memory.
 #[derive(Clone)]
 pub struct File {
-    /// Its path in the image or package.
+    /// The file's path inside the image or package.
     pub path: String,
     pub content: Vec<u8>,
     pub executable: bool,
@@ -40,13 +40,13 @@ impl File {
         })
     }
 
-    /// Its permission bits.
+    /// Returns the file's Unix permission bits.
     pub fn mode(&self) -> u32 {
         if self.executable { 0o755 } else { 0o644 }
     }
 
     /// Writes the file to its path under `directory`.
-    pub fn write_below(&self, directory: &Path) -> Result<()> {
+    pub fn write_under(&self, directory: &Path) -> Result<()> {
         let path = directory.join(self.path.trim_start_matches('/'));
         fs::create_dir_all(path.with_file_name(""))
             .and_then(|()| fs::write(&path, &self.content))

@@ -66,10 +66,10 @@ impl Build {
 
 /// Assembles an image from the builds.
 pub fn assemble(name: String, builds: &[BuildOutput]) -> Image {
-    let platform = |built: &BuildOutput| {
-        let mut files = built.programs.clone();
-        files.push(File::data(SBOM_PATH, built.sbom.as_str()));
-        (built.arch, files)
+    let platform = |build_output: &BuildOutput| {
+        let mut files = build_output.programs.clone();
+        files.push(File::data(SBOM_PATH, build_output.sbom.as_str()));
+        (build_output.arch, files)
     };
     Image {
         name,

@@ -34,7 +34,7 @@ use arch::Arch;
 use file::{File, sha256};
 use image::{Build, BuildOutput};
 use oci::Image;
-use workspace::{DEFAULT_REPOSITORY, VERSION, cargo, output};
+use workspace::{DEFAULT_REPOSITORY, VERSION, cargo, run_for_stdout};
 
 #[derive(Debug, Parser)]
 #[command(name = "release", about = "Builds Postroad's packages and images")]
@@ -143,10 +143,10 @@ fn main() -> Result<()> {
 }
 
 fn write_all(all: &All, created: Timestamp) -> Result<()> {
-    // Everything that can fail quickly comes before the long compilation.
-    output(cargo().args(["deb", "--version"]))
+    // Run the quick checks for missing tools before the long compilation.
+    run_for_stdout(cargo().args(["deb", "--version"]))
         .context("cargo-deb is missing: run `cargo install --locked cargo-deb`")?;
-    output(Command::new("helm").arg("version"))?;
+    run_for_stdout(Command::new("helm").arg("version"))?;
     let out = &all.out;
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     ensure!(
@@ -176,11 +176,11 @@ fn write_all(all: &All, created: Timestamp) -> Result<()> {
             ..built.programs[0].clone()
         });
         let tarball = packages::tarball(built.arch, &files)?;
-        tarball.write_below(out)?;
+        tarball.write_under(out)?;
         tarballs.push((built.arch, sha256(&tarball.content)));
         packages::deb(built.arch, &files, out, created.as_second())?;
     }
-    packages::krew_manifest(&all.url, &tarballs)?.write_below(out)?;
+    packages::krew_manifest(&all.url, &tarballs)?.write_under(out)?;
     charts::package(&all.repository, &all.build.architectures(), out)?;
 
     let sums: String = file::read_tree(".", out)?

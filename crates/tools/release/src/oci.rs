@@ -57,7 +57,8 @@ impl Image {
         };
         let digest = top["digest"].as_str().unwrap_or_default().to_owned();
         top["annotations"] = json!({
-            // containerd takes the whole name from the first, other tools the tag from the second.
+            // containerd reads the full name from `io.containerd.image.name`. Other tools read the
+            // tag from `org.opencontainers.image.ref.name`.
             "io.containerd.image.name": self.name,
             "org.opencontainers.image.ref.name": tag,
         });
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_architecture_has_its_own_files_and_every_digest_is_right() {
+    fn image_has_files_per_architecture_and_valid_digests() {
         for architectures in [&[Arch::Arm64][..], &[Arch::Amd64, Arch::Arm64]] {
             let place = tempfile::tempdir().unwrap();
             let platform = |arch: &Arch| {

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::arch::Arch;
 use crate::archive;
 use crate::file::{File, read_tree};
-use crate::workspace::{VERSION, cargo, output, root};
+use crate::workspace::{VERSION, cargo, root, run_for_stdout};
 
 /// Each shell, and the name under which it looks for the completions of `postroad`.
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -18,14 +18,14 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "_postroad"),
 ];
 
-/// The files that are the same in every package. `program` writes the man pages and completions,
-/// so it must run on this machine.
+/// Returns the files that are the same in every package. `program` is run to generate the man pages
+/// and completions, so it must be built for this machine.
 pub fn common_files(program: &File) -> Result<Vec<File>> {
     let scratch = tempfile::tempdir()?;
-    program.write_below(scratch.path())?;
+    program.write_under(scratch.path())?;
     let postroad = || Command::new(scratch.path().join("bin/postroad"));
     let man = scratch.path().join("man");
-    output(postroad().arg("man-pages").arg(&man))
+    run_for_stdout(postroad().arg("man-pages").arg(&man))
         .context("cannot generate the man pages: include this machine's architecture in --arch")?;
     let mut files = read_tree("man", &man)?;
     // Debian's policy asks for compressed pages.
@@ -33,7 +33,7 @@ pub fn common_files(program: &File) -> Result<Vec<File>> {
         *page = File::data(&format!("{}.gz", page.path), archive::gzip(&page.content)?);
     }
     for (shell, name) in COMPLETIONS {
-        let script = output(postroad().args(["completions", shell]))?;
+        let script = run_for_stdout(postroad().args(["completions", shell]))?;
         files.push(File::data(&format!("completions/{name}"), script));
     }
     for (name, source) in [
@@ -50,8 +50,9 @@ pub fn common_files(program: &File) -> Result<Vec<File>> {
     Ok(files)
 }
 
-/// The name of a tarball without `.tar.gz`, and of the directory in it.
-fn stem(arch: Arch) -> String {
+/// Returns a tarball's file name without `.tar.gz`, which is also the name of its top-level
+/// directory.
+fn tarball_stem(arch: Arch) -> String {
     format!("postroad-{VERSION}-linux-{arch}")
 }
 
@@ -59,19 +60,19 @@ fn stem(arch: Arch) -> String {
 pub fn tarball(arch: Arch, files: &[File]) -> Result<File> {
     let mut files = files.to_vec();
     for file in &mut files {
-        file.path = format!("{}/{}", stem(arch), file.path);
+        file.path = format!("{}/{}", tarball_stem(arch), file.path);
     }
-    let name = format!("{}.tar.gz", stem(arch));
+    let name = format!("{}.tar.gz", tarball_stem(arch));
     Ok(File::data(&name, archive::tar_gz(&files)?))
 }
 
-/// Writes a Debian package of `files` into the directory `out`. `crates/postroad/Cargo.toml` says
-/// where each file is installed.
+/// Writes a Debian package of `files` into the directory `out`. `crates/postroad/Cargo.toml`
+/// defines where each file is installed.
 pub fn deb(arch: Arch, files: &[File], out: &Path, created_seconds: i64) -> Result<()> {
     // cargo-deb looks for its assets in a target directory.
     let staging = tempfile::tempdir()?;
     for file in files {
-        file.write_below(&staging.path().join(arch.target()).join("release"))?;
+        file.write_under(&staging.path().join(arch.target()).join("release"))?;
     }
     let package = std::path::absolute(out.join(format!("postroad_{VERSION}-1_{arch}.deb")))?;
     let mut deb = cargo();
@@ -81,14 +82,14 @@ pub fn deb(arch: Arch, files: &[File], out: &Path, created_seconds: i64) -> Resu
         .arg(package)
         .env("CARGO_TARGET_DIR", staging.path())
         .env("SOURCE_DATE_EPOCH", created_seconds.to_string());
-    output(&mut deb).map(drop)
+    run_for_stdout(&mut deb).map(drop)
 }
 
-/// The manifest with which krew installs the kubectl plugin. `tarballs` has each tarball's SHA-256;
-/// they will be published below `url`.
+/// Builds the krew manifest that installs the kubectl plugin. `tarballs` holds each architecture's
+/// tarball SHA-256, and `url` is the base URL where the tarballs will be published.
 pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<File> {
     let platforms = tarballs.iter().map(|(arch, sha256)| {
-        let stem = stem(*arch);
+        let stem = tarball_stem(*arch);
         let files = ["postroad", "LICENSE"]
             .map(|name| json!({"from": format!("{stem}/{name}"), "to": "."}));
         json!({
@@ -96,7 +97,8 @@ pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<File> {
             "uri": format!("{}/{stem}.tar.gz", url.trim_end_matches('/')),
             "sha256": sha256,
             "files": files,
-            // krew links it as kubectl-postroad, and that name makes the program a plugin.
+            // krew links the binary as `kubectl-postroad`, and that name makes the program act as a
+            // kubectl plugin.
             "bin": "postroad",
         })
     });

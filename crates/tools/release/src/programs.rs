@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::arch::Arch;
 use crate::file::File;
 use crate::reproducible;
-use crate::workspace::{cargo, output, rustc};
+use crate::workspace::{cargo, run_for_stdout, rustc};
 
 /// The binaries in `/bin`, each with its Cargo package. The first is the entry point.
 pub const PROGRAMS: [(&str, &str); 2] =
@@ -26,7 +26,7 @@ pub fn check_toolchain(arch: Arch) -> Result<()> {
         "Rust has no standard library for {arch}: run `rustup target add {target}`, \
          or leave {arch} out with --arch"
     );
-    output(arch.tool("gcc").arg("--version"))
+    run_for_stdout(arch.tool("gcc").arg("--version"))
         .with_context(|| format!("no C compiler for {arch} (Debian: crossbuild-essential-{arch})"))
         .map(drop)
 }
@@ -36,7 +36,7 @@ pub fn check_toolchain(arch: Arch) -> Result<()> {
 pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
     let target = arch.target();
     let metadata = ["metadata", "--locked", "--format-version=1"];
-    let metadata = output(cargo().args(metadata).args(["--filter-platform", &target]))?;
+    let metadata = run_for_stdout(cargo().args(metadata).args(["--filter-platform", &target]))?;
     let metadata: Value = serde_json::from_str(&metadata)?;
     let target_directory = metadata["target_directory"]
         .as_str()
@@ -67,7 +67,7 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
 
     let directory = if for_tests { "debug" } else { profile };
     let built = Path::new(target_directory).join(target).join(directory);
-    // Tests keep the names of functions, for the backtraces in their logs.
+    // Test builds keep function symbols, for the backtraces in their logs.
     let level = if for_tests {
         "--strip-debug"
     } else {
@@ -78,10 +78,10 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
     for (name, _) in PROGRAMS {
         let (program, stripped) = (built.join(name), scratch.path().join(name));
         let mut strip = arch.tool("strip");
-        output(strip.args([level, "-o"]).arg(&stripped).arg(&program))?;
+        run_for_stdout(strip.args([level, "-o"]).arg(&stripped).arg(&program))?;
         if !for_tests {
             let debug_file = symbols.join(arch.to_string()).join(format!("{name}.debug"));
-            keep_symbols(arch, &program, &debug_file, &stripped)?;
+            split_debug_info(arch, &program, &debug_file, &stripped)?;
         }
         files.push(File::program(&format!("/bin/{name}"), &stripped)?);
     }
@@ -89,14 +89,14 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
 }
 
 /// Writes the debug information of `program` to `debug_file`, and links `stripped` to it.
-fn keep_symbols(arch: Arch, program: &Path, debug_file: &Path, stripped: &Path) -> Result<()> {
+fn split_debug_info(arch: Arch, program: &Path, debug_file: &Path, stripped: &Path) -> Result<()> {
     let directory = debug_file.with_file_name("");
     std::fs::create_dir_all(&directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
     let mut keep = arch.tool("objcopy");
-    output(keep.arg("--only-keep-debug").arg(program).arg(debug_file))?;
+    run_for_stdout(keep.arg("--only-keep-debug").arg(program).arg(debug_file))?;
     let mut link = arch.tool("objcopy");
-    output(
+    run_for_stdout(
         link.arg("--add-gnu-debuglink")
             .arg(debug_file)
             .arg(stripped),

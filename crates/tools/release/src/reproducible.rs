@@ -8,14 +8,14 @@ use serde_json::Value;
 
 use crate::workspace::{rustc, rustc_version};
 
-/// The environment of `cargo build`, from the output of `cargo metadata`. It overrides the caller's
-/// `RUSTFLAGS` and `CFLAGS`.
+/// Returns the environment variables for a reproducible `cargo build`, given the output of `cargo
+/// metadata`. They override the caller's `RUSTFLAGS` and `CFLAGS`.
 pub fn environment(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String)>> {
     let mut rust = vec!["-Ctarget-feature=+crt-static".to_owned()];
     let mut c = Vec::new();
-    for (from, to) in prefixes(metadata)? {
+    for (from, to) in path_prefix_map(metadata)? {
         rust.push(format!("--remap-path-prefix={from}={to}"));
-        c.push(format!("-ffile-prefix-map={}={to}", escaped(&from)));
+        c.push(format!("-ffile-prefix-map={}={to}", shell_escape(&from)));
     }
     Ok(vec![
         ("CARGO_ENCODED_RUSTFLAGS", rust.join("\x1f")),
@@ -30,7 +30,7 @@ pub fn environment(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String
 
 /// Maps local directories to the paths embedded in the binaries. Compilers use the last match, and
 /// a parent sorts before its children.
-fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
+fn path_prefix_map(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
     let mut prefixes = BTreeMap::new();
     for (field, to) in [
         ("workspace_root", "/postroad"),
@@ -41,7 +41,7 @@ fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
             .with_context(|| format!("cargo metadata prints no {field}"))?;
         prefixes.insert(from.to_owned(), to.to_owned());
     }
-    // The directory of downloaded crates is named after the registry's mirror.
+    // Remap the directory of downloaded crates, because its name depends on the registry mirror.
     let packages = metadata["packages"].as_array().into_iter().flatten();
     for package in packages.filter(|package| package["source"].is_string()) {
         let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
@@ -49,7 +49,8 @@ fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
             prefixes.insert(directory.display().to_string(), "/crates".to_owned());
         }
     }
-    // Where the component rust-src is installed, rustc names its files in place of /rustc/COMMIT.
+    // If the rust-src component is installed, rustc embeds its local path instead of
+    // `/rustc/COMMIT`, so map it back.
     prefixes.insert(
         format!(
             "{}/lib/rustlib/src/rust",
@@ -61,7 +62,7 @@ fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
 }
 
 /// Escapes a path as one shell word.
-fn escaped(path: &str) -> String {
+fn shell_escape(path: &str) -> String {
     let mut word = String::new();
     for character in path.chars() {
         if !character.is_alphanumeric() && !"/._-".contains(character) {
@@ -80,7 +81,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::workspace::output;
+    use crate::workspace::run_for_stdout;
 
     const C: &str = r#"const char *built = __FILE__ " " __DATE__ " " __TIME__;"#;
     const RUST: &str = "pub fn first(all: &[u8]) -> u8 { all[0] }";
@@ -90,9 +91,10 @@ mod tests {
         rustc -g --crate-type lib --emit obj $CARGO_ENCODED_RUSTFLAGS "$PWD/rust.rs"
     "#;
 
-    /// `tests/release/reproduce` does the same with the whole image.
+    /// Checks reproducibility of single object files. `tests/release/reproduce` checks the whole
+    /// image.
     #[test]
-    fn objects_from_two_directories_are_equal_and_hold_no_clock() {
+    fn objects_do_not_depend_on_build_directory_or_time() {
         let place = tempfile::tempdir().unwrap();
         let [one, two] = ["one", "Ann's checkout"].map(|name| {
             let root = place.path().canonicalize().unwrap().join(name);
@@ -102,7 +104,7 @@ mod tests {
             let metadata = json!({"workspace_root": root, "target_directory": root.join("target")});
             let mut shell = Command::new("bash");
             shell.args(["-ec", COMPILE]).current_dir(&root);
-            output(shell.envs(environment(&metadata).unwrap())).unwrap();
+            run_for_stdout(shell.envs(environment(&metadata).unwrap())).unwrap();
             ["c.o", "rust.o"].map(|object| fs::read(root.join(object)).unwrap())
         });
         assert!(one == two, "the objects differ");

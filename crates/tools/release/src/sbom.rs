@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::arch::Arch;
 use crate::file::{File, sha256};
 use crate::programs::PROGRAMS;
-use crate::workspace::{VERSION, cargo, output, root, rustc_version};
+use crate::workspace::{VERSION, cargo, root, run_for_stdout, rustc_version};
 
 /// A crate in the dependency graph.
 struct Crate {
@@ -35,11 +35,11 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
     ])
     .args(["--edges=normal,no-proc-macro", "--color=never"])
     .args(["--prefix=depth", "--format=|{p}|{l}|"]);
-    let crates = linked(graph(&output(&mut tree)?)?)?;
+    let crates = linked_crates(parse_cargo_tree(&run_for_stdout(&mut tree)?)?)?;
     let lock =
         std::fs::read_to_string(root().join("Cargo.lock")).context("cannot read Cargo.lock")?;
     let checksums = checksums(&lock);
-    let runtime = runtime(arch)?;
+    let runtime = runtime_libraries(arch)?;
 
     let mut packages = runtime.to_vec();
     let mut relationships = Vec::new();
@@ -94,7 +94,7 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
 }
 
 /// Reads lines of the form `DEPTH|NAME vVERSION|LICENSE|` into crates by SPDX id.
-fn graph(tree: &str) -> anyhow::Result<BTreeMap<String, Crate>> {
+fn parse_cargo_tree(tree: &str) -> anyhow::Result<BTreeMap<String, Crate>> {
     let mut crates: BTreeMap<String, Crate> = BTreeMap::new();
     let mut parents: Vec<String> = Vec::new();
     for line in tree.lines().filter(|line| !line.is_empty()) {
@@ -114,7 +114,7 @@ fn graph(tree: &str) -> anyhow::Result<BTreeMap<String, Crate>> {
 fn parse(line: &str) -> Option<(usize, Crate)> {
     let (depth, rest) = line.split_once('|')?;
     let mut words = rest.split([' ', '|']);
-    // Older crates write MIT/Apache-2.0.
+    // Convert the legacy license syntax `MIT/Apache-2.0` to an SPDX `OR` expression.
     let licenses: Vec<&str> = rest.rsplit('|').nth(1)?.split('/').map(str::trim).collect();
     let one = Crate {
         name: words.next()?.to_owned(),
@@ -126,7 +126,7 @@ fn parse(line: &str) -> Option<(usize, Crate)> {
 }
 
 /// Returns the crates reachable from the released binaries.
-fn linked(mut all: BTreeMap<String, Crate>) -> anyhow::Result<BTreeMap<String, Crate>> {
+fn linked_crates(mut all: BTreeMap<String, Crate>) -> anyhow::Result<BTreeMap<String, Crate>> {
     let mut open = PROGRAMS.map(|(_, name)| spdx_id(name, VERSION)).to_vec();
     for id in &open {
         anyhow::ensure!(all.contains_key(id), "cargo tree does not list {id}");
@@ -159,9 +159,9 @@ fn checksums(lock: &str) -> BTreeMap<String, &str> {
 }
 
 /// The libraries that the toolchain links into every program.
-fn runtime(arch: Arch) -> anyhow::Result<[Value; 2]> {
+fn runtime_libraries(arch: Arch) -> anyhow::Result<[Value; 2]> {
     let print_macros = ["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"];
-    let macros = output(arch.tool("gcc").args(print_macros))?;
+    let macros = run_for_stdout(arch.tool("gcc").args(print_macros))?;
     let value = |name: &str| {
         let prefix = format!("#define {name} ");
         let value = macros.lines().find_map(|line| line.strip_prefix(&prefix));
@@ -202,7 +202,7 @@ fn reference(category: &str, kind: &str, locator: &str) -> Value {
     json!([{"referenceCategory": category, "referenceType": kind, "referenceLocator": locator}])
 }
 
-/// An id holds only letters, digits, dots and hyphens.
+/// Returns a crate's SPDX identifier, which may contain only letters, digits, dots and hyphens.
 fn spdx_id(name: &str, version: &str) -> String {
     format!("SPDXRef-{name}-{version}").replace(['_', '+'], "-")
 }

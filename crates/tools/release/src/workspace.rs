@@ -26,7 +26,7 @@ pub fn cargo() -> Command {
 /// Runs rustc with one argument and returns its output.
 pub fn rustc(argument: &str) -> anyhow::Result<String> {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    output(Command::new(rustc).current_dir(root()).arg(argument))
+    run_for_stdout(Command::new(rustc).current_dir(root()).arg(argument))
 }
 
 /// A field of `rustc -vV`, like `release`.
@@ -41,7 +41,7 @@ pub fn rustc_version(field: &str) -> anyhow::Result<String> {
 }
 
 /// Runs a program and returns its standard output.
-pub fn output(command: &mut Command) -> anyhow::Result<String> {
+pub fn run_for_stdout(command: &mut Command) -> anyhow::Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let done = command
         .stderr(Stdio::inherit())

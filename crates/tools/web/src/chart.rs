@@ -2,16 +2,16 @@
 
 use maud::{Markup, html};
 
-use crate::{Tone, number, table};
+use crate::{Tone, format_number, table};
 
 /// The chart's height in SVG units. A period is one unit wide; the style sheet stretches both.
 const HEIGHT: f64 = 100.0;
 
 /// A data series, with one value per period.
 pub struct Series {
-    /// Its name in the legend.
+    /// The series name shown in the legend.
     pub name: &'static str,
-    /// Its colour.
+    /// The colour of the series' bars.
     pub tone: Tone,
 }
 
@@ -19,11 +19,11 @@ pub struct Series {
 pub struct Bar {
     /// The period's label.
     pub label: String,
-    /// One value per series, each with a link to the underlying rows.
+    /// One value per series, each with the URL of a page that lists the underlying data.
     pub values: Vec<(u64, String)>,
 }
 
-/// Draws the bars from left to right.
+/// Renders a grouped bar chart with one group per entry of `bars`, from left to right.
 pub fn chart(title: &str, series: &[Series], bars: &[Bar]) -> Markup {
     let values = bars.iter().flat_map(|bar| &bar.values);
     let highest = values.map(|(value, _)| *value).max().unwrap_or(0);
@@ -34,7 +34,7 @@ pub fn chart(title: &str, series: &[Series], bars: &[Bar]) -> Markup {
         @for bar in bars.iter().rev() {
             tr {
                 td { (bar.label) }
-                @for (value, href) in &bar.values { td.num { a href=(href) { (number(*value)) } } }
+                @for (value, href) in &bar.values { td.num { a href=(href) { (format_number(*value)) } } }
             }
         }
     };
@@ -42,7 +42,7 @@ pub fn chart(title: &str, series: &[Series], bars: &[Bar]) -> Markup {
         figure.chart {
             figcaption {
                 @for one in series { span class={ "key " (one.tone.class()) } { (one.name) } }
-                span.peak { "Peak: " (number(highest)) }
+                span.peak { "Peak: " (format_number(highest)) }
             }
             svg role="img" aria-label=(title) preserveAspectRatio="none"
                 viewBox={ "0 0 " (bars.len().max(1)) " " (HEIGHT) } {
@@ -65,7 +65,7 @@ fn group(at: usize, bar: &Bar, series: &[Series], highest: u64) -> Markup {
             @let x = at as f64 + 0.1 + place as f64 * width;
             rect class=(one.tone.class()) x=(format!("{x:.2}")) width=(format!("{width:.2}"))
                 y=(format!("{:.2}", HEIGHT - height)) height=(format!("{height:.2}")) {
-                title { (bar.label) ": " (number(*value)) " " (one.name) }
+                title { (bar.label) ": " (format_number(*value)) " " (one.name) }
             }
         }
     }

@@ -69,7 +69,7 @@ pub fn table(label: &str, headings: &[&str], rows: Markup) -> Markup {
 }
 
 /// Formats a number with thousands separators.
-pub fn number(value: u64) -> String {
+pub fn format_number(value: u64) -> String {
     let digits = value.to_string();
     let mut text = String::new();
     for (at, digit) in digits.char_indices() {
@@ -87,13 +87,13 @@ pub fn time(at_ms: u64, now_ms: u64) -> Markup {
     let at = jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX);
     html! {
         time datetime=(at.to_string()) {
-            (relative(at_ms, now_ms)) " "
+            (relative_time(at_ms, now_ms)) " "
             small { (at.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()) }
         }
     }
 }
 
-fn relative(at_ms: u64, now_ms: u64) -> String {
+fn relative_time(at_ms: u64, now_ms: u64) -> String {
     let distance = match at_ms.abs_diff(now_ms) / 1000 {
         0 => return "now".into(),
         seconds @ ..60 => format!("{seconds} s"),
@@ -115,11 +115,11 @@ mod tests {
     #[test]
     fn numbers_and_times_are_readable() {
         assert_eq!(
-            [0, 999, 1000, 1_234_567].map(number),
+            [0, 999, 1000, 1_234_567].map(format_number),
             ["0", "999", "1,000", "1,234,567"]
         );
-        assert_eq!(relative(0, 90_000), "1 min ago");
-        assert_eq!(relative(7_200_000, 0), "in 2 h");
+        assert_eq!(relative_time(0, 90_000), "1 min ago");
+        assert_eq!(relative_time(7_200_000, 0), "in 2 h");
         assert!(time(0, 0).0.contains("1970-01-01 00:00:00 UTC"));
     }
 }

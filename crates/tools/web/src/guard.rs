@@ -112,8 +112,9 @@ impl Guard {
                 .split_once("://")
                 .is_none_or(|(_, rest)| !rest.eq_ignore_ascii_case(host))
         });
-        // Another site may only link to a page. An `<img>` sends no Origin, yet it could mark mail
-        // as read, or learn from the time a search takes whether it matches.
+        // Allow cross-site requests only for top-level navigation. An `<img>` request sends no
+        // Origin, yet it could mark mail as read, or use response timing to learn whether a search
+        // matches.
         let is_link = request.method().is_safe()
             && header_text(headers, "sec-fetch-dest") == Some("document");
         let is_foreign_site = matches!(

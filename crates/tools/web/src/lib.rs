@@ -11,7 +11,7 @@ mod page;
 mod params;
 
 pub use chart::{Bar, Series, chart};
-pub use components::{Tone, badge, copyable, empty, notice, number, stat, table, time};
+pub use components::{Tone, badge, copyable, empty, format_number, notice, stat, table, time};
 pub use guard::{Guard, serve};
 pub use login::Login;
 pub use page::{Link, Page, Site};

@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::{HeaderMap, header};
 
-/// The secrets of one server process.
+/// The login token and session secret of one web server process.
 #[derive(Debug)]
 pub struct Login {
     token: u128,
     is_token_used: AtomicBool,
     session: u128,
-    /// Browsers share cookies between ports, so each server has its own name.
+    /// The session cookie's name. It includes the port, because browsers share cookies between
+    /// ports.
     cookie_name: String,
     address: SocketAddr,
 }
@@ -28,7 +29,7 @@ impl Login {
         }
     }
 
-    /// The link that logs one browser in.
+    /// Returns the one-time login URL.
     pub fn link(&self) -> String {
         format!("http://{}/login?token={:032x}", self.address, self.token)
     }
@@ -36,7 +37,7 @@ impl Login {
     /// Exchanges the token for a `Set-Cookie` value, once.
     pub(crate) fn redeem(&self, token: &str) -> Option<String> {
         let is_valid =
-            equals(token, self.token) && !self.is_token_used.swap(true, Ordering::Relaxed);
+            matches_secret(token, self.token) && !self.is_token_used.swap(true, Ordering::Relaxed);
         let (name, session) = (&self.cookie_name, self.session);
         is_valid.then(|| format!("{name}={session:032x}; Path=/; HttpOnly; SameSite=Strict"))
     }
@@ -48,11 +49,12 @@ impl Login {
             .flat_map(|value| value.split(';'));
         cookies
             .filter_map(|cookie| cookie.trim().split_once('='))
-            .any(|(name, value)| name == self.cookie_name && equals(value, self.session))
+            .any(|(name, value)| name == self.cookie_name && matches_secret(value, self.session))
     }
 }
 
-/// Compares as integers, so that timing does not reveal how many digits match.
-fn equals(hex: &str, secret: u128) -> bool {
+/// Returns whether `hex` equals `secret`. Compares as integers, so that timing does not reveal how
+/// many digits match.
+fn matches_secret(hex: &str, secret: u128) -> bool {
     u128::from_str_radix(hex, 16).is_ok_and(|given| given ^ secret == 0)
 }

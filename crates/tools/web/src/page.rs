@@ -11,20 +11,20 @@ use crate::copyable;
 pub struct Site {
     /// Shown beside the product's name, such as `dev` or a tenant.
     pub label: String,
-    /// The navigation.
+    /// The entries of the navigation menu.
     pub links: Vec<Link>,
 }
 
-/// An entry of the navigation.
+/// An entry of the navigation menu.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// Its text.
+    /// The link text.
     pub title: &'static str,
     /// The page's path.
     pub path: &'static str,
 }
 
-/// One page.
+/// A web page's title, navigation section and response options, ready to render.
 #[derive(Clone, Debug)]
 pub struct Page {
     title: String,
@@ -35,7 +35,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// `section` is the path of the navigation entry that the page belongs to.
+    /// Creates a page. `section` is the path of the navigation entry that the page belongs to.
     pub fn new(title: impl Into<String>, section: &'static str) -> Page {
         Page {
             title: title.into(),
@@ -67,7 +67,8 @@ impl Page {
         self
     }
 
-    /// Renders the page. Control and direction characters anywhere in it are shown as escapes.
+    /// Renders the page. Control and bidirectional text characters anywhere in it are shown as
+    /// escapes.
     pub fn render(self, site: &Site, content: Markup) -> Response {
         let page = self
             .markup(site, content)
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn hostile_text_stays_text() {
+    async fn untrusted_text_is_escaped() {
         let hostile = "<script>\u{202e}\x1b";
         let site = Site {
             label: hostile.into(),

@@ -14,12 +14,12 @@ use tokio::runtime::Runtime;
 use super::processes;
 use super::prometheus::Prometheus;
 use crate::dkim::{Domain, Knot, with_fast_clock};
-use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT, chart};
+use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT, chart};
 
 /// An alert name, and the labels that must identify the faulty component.
 type Scenario = (&'static str, &'static str);
 
-/// Faults injected concurrently while the operator and the queue run.
+/// The alerts whose faults are injected concurrently while the operator and the queue are running.
 const FAULTS: [Scenario; 9] = [
     ("PostroadBodiesDamaged", "pod='queue-2'"),
     ("PostroadCertificateEnds", "pod=~'postroad-edge-.*'"),
@@ -46,9 +46,9 @@ const OUTAGES: [Scenario; 3] = [
     ("PostroadOperatorHasNoLeader", ""),
     ("PostroadQueueDown", "postroad_dev_cluster='postroad'"),
 ];
-/// The slowest alert needs six failures with the operator's back-off between them, about 40
-/// seconds.
-const FIRES_WITHIN: Duration = Duration::from_secs(120);
+/// Timeout for an alert to fire. The slowest alert needs six failures with the operator's backoff
+/// between them, about 40 seconds.
+const FIRING_TIMEOUT: Duration = Duration::from_secs(120);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A pool whose certificate the operator cannot write, because an unrelated Secret has the same
@@ -88,7 +88,7 @@ fn every_alert_fires_for_its_real_fault() {
         let relay = domain.relay;
         domain.delete_old_keys()?;
         domain.declare(&json!({"mode": "Managed"}))?;
-        domain.publish(server, &domain.records(2)?);
+        domain.publish(server, &domain.wait_for_records(2)?);
         let runtime = Runtime::new()?;
         let mut nodes = runtime.block_on(processes::start())?;
         let prometheus = Prometheus::start(relay.cluster, processes::targets(&nodes)?)?;
@@ -161,7 +161,7 @@ fn wait_until_inactive(
 
 /// Waits until all of these alerts fire; the error names every one that does not.
 fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
-    let end = Instant::now() + FIRES_WITHIN;
+    let end = Instant::now() + FIRING_TIMEOUT;
     loop {
         prometheus.discover()?;
         let mut missing = Vec::new();
@@ -186,13 +186,14 @@ fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Res
 
 fn lose_a_dkim_record(domain: &Domain<'_>, server: &mut Knot) -> Result<()> {
     domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
-    domain.publish(server, &domain.records(2)?[..1]);
+    domain.publish(server, &domain.wait_for_records(2)?[..1]);
     domain
         .wait_for_selectors("one key is left", |active| active.len() == 1)
         .map(drop)
 }
 
-/// A paused RelayCluster, whose CA is not rotated and has five days of its year left.
+/// Creates a paused RelayCluster whose one-year CA certificate expires in five days. Pausing
+/// prevents its rotation.
 fn declare_an_aged_ca(relay: &Relay<'_>) -> Result<()> {
     let ca = rpc::pki::make_ca("aged.mail", SystemTime::now() - 360 * DAY, 365 * DAY)?;
     let secret = json!({
@@ -229,8 +230,8 @@ fn serve_an_expiring_certificate(relay: &Relay<'_>) -> Result<()> {
     relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))
 }
 
-/// Delivery nodes that start afterwards cannot unseal the DKIM keys in the queue. `data` is that of
-/// the Secret, as JSON.
+/// Overwrites the keys that encrypt DKIM keys in the queue and restarts the delivery nodes, which
+/// then cannot decrypt them. `data` is the sealing Secret's current data, as JSON.
 fn overwrite_the_sealing_keys(relay: &Relay<'_>, data: &str) -> Result<()> {
     let mut keys: serde_json::Value = serde_json::from_str(data)?;
     for key in keys
@@ -261,13 +262,13 @@ fn scale_operator(relay: &Relay<'_>, count: usize) -> Result<()> {
     let (cluster, replicas) = (relay.cluster, format!("--replicas={count}"));
     cluster.kubectl(&[
         "-n",
-        OPERATOR,
+        OPERATOR_NAMESPACE,
         "scale",
         "deployment/postroad-operator",
         &replicas,
     ])?;
     relay.until("the operator is scaled", SHORT_TIMEOUT, || {
-        let pods = cluster.kubectl(&["-n", OPERATOR, "get", "pods", "-o", "name"])?;
+        let pods = cluster.kubectl(&["-n", OPERATOR_NAMESPACE, "get", "pods", "-o", "name"])?;
         ensure!(pods.lines().count() == count, "{pods}");
         Ok(())
     })

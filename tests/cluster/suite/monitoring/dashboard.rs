@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use harness::kubernetes::Kubernetes;
 use serde_json::Value;
 
-use super::prometheus::{Prometheus, curl, elements, rendered, text};
+use super::prometheus::{Prometheus, curl, json_elements, rendered_objects, text};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::traffic::Traffic;
 
@@ -24,7 +24,7 @@ fn every_query_has_data_and_every_scrape_passes_the_lint() {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "dashboard")?;
         let prometheus = Prometheus::start(cluster, Vec::new())?;
-        let queries = queries(&prometheus, &dashboard(cluster)?)?;
+        let queries = panel_queries(&prometheus, &dashboard(cluster)?)?;
         relay.until("every query has data", SHORT_TIMEOUT, || {
             let mut empty = Vec::new();
             for query in &queries {
@@ -39,12 +39,12 @@ fn every_query_has_data_and_every_scrape_passes_the_lint() {
         for target in prometheus.discover()? {
             lint(cluster, text(&target["targets"][0])).with_context(|| target.to_string())?;
         }
-        traffic.end(MAX_ACCEPT_GAP)
+        traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
 fn dashboard(cluster: &Kubernetes) -> Result<Value> {
-    let maps = rendered(cluster, "ConfigMap")?;
+    let maps = rendered_objects(cluster, "ConfigMap")?;
     let map = maps
         .iter()
         .find(|map| map["metadata"]["labels"]["grafana_dashboard"] == "1");
@@ -56,15 +56,15 @@ fn dashboard(cluster: &Kubernetes) -> Result<Value> {
 
 /// Returns the queries of all panels, with each variable set to its default. The variable's own
 /// query must offer that default.
-fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>> {
+fn panel_queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>> {
     let mut values = vec![("__rate_interval", "1m")];
-    let variables = elements(&dashboard["templating"]["list"]).iter();
+    let variables = json_elements(&dashboard["templating"]["list"]).iter();
     for variable in variables.filter(|variable| variable["type"] == "query") {
         let call = text(&variable["query"]).strip_prefix("label_values(");
         let arguments = call.and_then(|call| call.strip_suffix(')')?.rsplit_once(", "));
         let (selector, label) = arguments.context("a variable does not use label_values")?;
         let default = text(&variable["current"]["value"]);
-        let found = prometheus.query(&expand(selector, &values))?;
+        let found = prometheus.query(&expand_variables(selector, &values))?;
         let offered = found
             .iter()
             .any(|sample| sample["metric"][label] == default);
@@ -72,19 +72,19 @@ fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>
         values.push((text(&variable["name"]), default));
     }
     let mut queries = Vec::new();
-    for panel in elements(&dashboard["panels"]) {
+    for panel in json_elements(&dashboard["panels"]) {
         ensure!(
-            elements(&panel["panels"]).is_empty(),
+            json_elements(&panel["panels"]).is_empty(),
             "collapsed rows are not checked"
         );
         if panel["type"] != "row" {
-            let targets = elements(&panel["targets"]);
+            let targets = json_elements(&panel["targets"]);
             let selectable = panel["datasource"]["uid"] == "${datasource}";
             ensure!(selectable && !targets.is_empty(), "{panel}");
             queries.extend(
                 targets
                     .iter()
-                    .map(|target| expand(text(&target["expr"]), &values)),
+                    .map(|target| expand_variables(text(&target["expr"]), &values)),
             );
         }
     }
@@ -92,7 +92,7 @@ fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>
     Ok(queries)
 }
 
-fn expand(query: &str, values: &[(&str, &str)]) -> String {
+fn expand_variables(query: &str, values: &[(&str, &str)]) -> String {
     values
         .iter()
         .fold(query.to_owned(), |query, (name, value)| {
@@ -100,7 +100,8 @@ fn expand(query: &str, values: &[(&str, &str)]) -> String {
         })
 }
 
-/// Lints a node's metrics. Only findings about the older names of gauges are tolerated.
+/// Lints a node's metrics with promtool. The only tolerated findings concern gauges that are also
+/// exported under an older name.
 fn lint(cluster: &Kubernetes, address: &str) -> Result<()> {
     let scrape = curl(&["--fail", &format!("http://{address}/metrics")])?;
     let file = tempfile::NamedTempFile::new()?;

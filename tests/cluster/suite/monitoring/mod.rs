@@ -13,7 +13,7 @@ use crate::relay::Relay;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn the_commands_of_the_page_work() {
+fn monitoring_page_commands_succeed() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let run = |section: &str| cluster.shell(&shell_block("docs/monitoring.md", section, 0)?);

@@ -10,12 +10,12 @@ use harness::process::{Client, Cluster, Load, Spec};
 use rpc::Role;
 use serde_json::{Value, json};
 
-use crate::relay::MAIL;
+use crate::relay::MAIL_NAMESPACE;
 
 const DOMAIN: &str = "parked.test";
 /// Size of each message, bytes.
 const MESSAGE_BYTES: usize = 100_000;
-/// Messages that fill more than 80% of the 64 MiB of `queue-3`.
+/// Number of messages needed to fill more than 80% of the 64 MiB disk of node `queue-3`.
 const MESSAGES: u64 = 560;
 /// Lifetime of a certificate that is overdue for renewal.
 const TWO_DAYS: Duration = Duration::from_secs(2 * 24 * 3600);
@@ -25,9 +25,9 @@ pub async fn start() -> Result<Cluster> {
     let mut spec = Spec::full(&[(DOMAIN, free_port::free_port()?)]);
     (spec.edges, spec.deliveries) = (1, 0);
     for name in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with(name, &["--segment-bytes", "2MiB"]);
+        spec = spec.with_args(name, &["--segment-bytes", "2MiB"]);
     }
-    Cluster::start(spec.with("queue-3", &["--disk-bytes", "64MiB"])).await
+    Cluster::start(spec.with_args("queue-3", &["--disk-bytes", "64MiB"])).await
 }
 
 /// Returns the nodes as scrape targets, labelled like the pods of a second relay in the same
@@ -36,7 +36,8 @@ pub fn targets(nodes: &Cluster) -> Result<Vec<Value>> {
     let mut targets = Vec::new();
     for name in nodes.names("") {
         let address = format!("127.0.0.1:{}", nodes.admin_port(&name)?);
-        let labels = json!({"namespace": MAIL, "pod": name, "postroad_dev_cluster": "processes"});
+        let labels =
+            json!({"namespace": MAIL_NAMESPACE, "pod": name, "postroad_dev_cluster": "processes"});
         targets.push(json!({"targets": [address], "labels": labels}));
     }
     Ok(targets)
@@ -50,8 +51,10 @@ pub async fn cause_faults(nodes: &mut Cluster) -> Result<()> {
     send(nodes, 10).await?;
     tokio::time::sleep(FLUSH_WAIT).await;
     damage::stop(nodes).await?;
-    let log = records(&nodes.data(DAMAGED_NODE))?;
-    let body = log.iter().find(|record| record.payload > MESSAGE_BYTES / 2);
+    let log = records(&nodes.data_dir(DAMAGED_NODE))?;
+    let body = log
+        .iter()
+        .find(|record| record.payload_len > MESSAGE_BYTES / 2);
     let body = body.context("the log has no message")?;
     flip_bit(&body.file, body.body_offset())?;
     let started = damage::start(nodes).await?;

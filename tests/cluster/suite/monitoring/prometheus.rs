@@ -14,26 +14,27 @@ use harness::kubernetes::Kubernetes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::charts::{MONITORING, OLDEST};
-use crate::relay::{MAIL, OPERATOR, SHORT_TIMEOUT, chart};
+use crate::charts::{MONITORING_API_ARGS, OLDEST_KUBE_VERSION_ARGS};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, SHORT_TIMEOUT, chart};
 
 /// Scrape and rule evaluation interval.
 const INTERVAL: &str = "2s";
-/// Replaces each rule's `for`: long enough that a fault must last for several evaluations.
-const FOR: &str = "6s";
-/// Release, chart, namespace and values.
+/// The duration that replaces each alert rule's `for`. Long enough that a fault must last for
+/// several evaluations.
+const ALERT_FOR_DURATION: &str = "6s";
+/// The Helm releases to render, as (release name, chart, namespace, extra arguments).
 const RELEASES: [(&str, &str, &str, &[&str]); 2] = [
-    ("postroad", "postroad", OPERATOR, &[]),
+    ("postroad", "postroad", OPERATOR_NAMESPACE, &[]),
     (
         "relay",
         "postroad-cluster",
-        MAIL,
+        MAIL_NAMESPACE,
         &["--set", "metrics.dashboard.enabled=true"],
     ),
 ];
 
 /// Returns the elements of a JSON array, or an empty slice for any other value.
-pub fn elements(list: &Value) -> &[Value] {
+pub fn json_elements(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
@@ -56,12 +57,15 @@ pub fn curl(arguments: &[&str]) -> Result<String> {
 }
 
 /// Returns the objects of `kind` that the two charts render.
-pub fn rendered(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
+pub fn rendered_objects(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for (release, name, namespace, values) in RELEASES {
         let mut helm = cluster.tool("helm4", &["template", release]);
         helm.arg(chart(name)).args(["--namespace", namespace]);
-        let all = run(helm.args(OLDEST).args(MONITORING).args(values))?;
+        let all = run(helm
+            .args(OLDEST_KUBE_VERSION_ARGS)
+            .args(MONITORING_API_ARGS)
+            .args(values))?;
         for document in all.split("\n---\n") {
             if document.contains(&format!("\nkind: {kind}\n")) {
                 objects.push(serde_saphyr::from_str::<Value>(document)?);
@@ -75,7 +79,7 @@ pub fn rendered(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
 pub struct Prometheus<'a> {
     cluster: &'a Kubernetes,
     monitors: Vec<Value>,
-    /// Targets that are not pods.
+    /// Additional scrape targets that are not pods, as file discovery target groups.
     extra_targets: Vec<Value>,
     address: String,
     // Declared before `dir`, so that the process stops before its files are deleted.
@@ -89,14 +93,14 @@ impl<'a> Prometheus<'a> {
     pub fn start(cluster: &'a Kubernetes, extra_targets: Vec<Value>) -> Result<Prometheus<'a>> {
         let dir = tempfile::tempdir()?;
         let mut groups = Vec::new();
-        for object in rendered(cluster, "PrometheusRule")? {
-            groups.extend_from_slice(elements(&object["spec"]["groups"]));
+        for object in rendered_objects(cluster, "PrometheusRule")? {
+            groups.extend_from_slice(json_elements(&object["spec"]["groups"]));
         }
         let lists = groups
             .iter_mut()
             .filter_map(|group| group["rules"].as_array_mut());
         for wait in lists.flatten().filter_map(|rule| rule.get_mut("for")) {
-            *wait = json!(FOR);
+            *wait = json!(ALERT_FOR_DURATION);
         }
         fs::write(
             dir.path().join("rules.yml"),
@@ -118,7 +122,7 @@ impl<'a> Prometheus<'a> {
         command.arg(format!("--web.listen-address={address}"));
         let prometheus = Prometheus {
             cluster,
-            monitors: rendered(cluster, "PodMonitor")?,
+            monitors: rendered_objects(cluster, "PodMonitor")?,
             extra_targets,
             address,
             _process: Process::start("prometheus", &mut command)?,
@@ -150,9 +154,9 @@ impl<'a> Prometheus<'a> {
             ];
             let pods: Value = serde_json::from_str(&self.cluster.kubectl(&list)?)?;
             targets.extend(
-                elements(&pods["items"])
+                json_elements(&pods["items"])
                     .iter()
-                    .filter_map(|pod| target(monitor, pod)),
+                    .filter_map(|pod| scrape_target(monitor, pod)),
             );
         }
         let next = self.dir.path().join("targets.next");
@@ -161,25 +165,25 @@ impl<'a> Prometheus<'a> {
         Ok(targets)
     }
 
-    /// The samples of an instant query.
+    /// Runs an instant query and returns its samples.
     pub fn query(&self, expression: &str) -> Result<Vec<Value>> {
         let url = format!("http://{}/api/v1/query", self.address);
         let body = curl(&["--data-urlencode", &format!("query={expression}"), &url])?;
         let answer: Value = serde_json::from_str(&body).unwrap_or_default();
         ensure!(answer["status"] == "success", "{expression}: {body}");
-        Ok(elements(&answer["data"]["result"]).to_vec())
+        Ok(json_elements(&answer["data"]["result"]).to_vec())
     }
 }
 
 /// Returns the scrape target that a PodMonitor derives from a running pod.
-fn target(monitor: &Value, pod: &Value) -> Option<Value> {
+fn scrape_target(monitor: &Value, pod: &Value) -> Option<Value> {
     if pod["status"]["phase"] != "Running" {
         return None;
     }
     let (spec, metadata) = (&monitor["spec"], &pod["metadata"]);
     let container = &pod["spec"]["containers"][0];
     let wanted = &spec["podMetricsEndpoints"][0]["port"];
-    let port = elements(&container["ports"])
+    let port = json_elements(&container["ports"])
         .iter()
         .find(|port| port["name"] == *wanted)?;
     let port = u16::try_from(port["containerPort"].as_u64()?).ok()?;
@@ -189,7 +193,7 @@ fn target(monitor: &Value, pod: &Value) -> Option<Value> {
     let mut labels = json!({
         "job": job, "namespace": namespace, "pod": metadata["name"], "container": container["name"], "endpoint": wanted,
     });
-    for name in elements(&spec["podTargetLabels"]).iter().map(text) {
+    for name in json_elements(&spec["podTargetLabels"]).iter().map(text) {
         if let Some(value) = metadata["labels"].get(name) {
             labels[name.replace(['.', '/', '-'], "_")] = value.clone();
         }

@@ -33,7 +33,7 @@ pub fn page() -> String {
     let (program, operator) = (postroad::Cli::command(), operator::Cli::command());
     let mut commands = Vec::new();
     for program in [&program, &operator] {
-        collect(program, program.get_name().to_owned(), &mut commands);
+        collect_commands(program, program.get_name().to_owned(), &mut commands);
     }
     commands.sort_by(|(a, _), (b, _)| a.cmp(b));
     let rows: Vec<Vec<Vec<String>>> = commands.iter().map(|(_, command)| flags(command)).collect();
@@ -50,7 +50,7 @@ pub fn page() -> String {
         .map(|(name, command)| vec![link(name), about(command)]);
     page += &table(&["command", "does"], &list.collect::<Vec<_>>());
     page += "\n## Flags of many commands\n\nAll commands have `--log-format`.\n";
-    page += &table(&COLUMNS, &common(&program, &shared));
+    page += &table(&COLUMNS, &common_flag_rows(&program, &shared));
     for (n, (name, command)) in commands.iter().enumerate() {
         page += &format!("\n## {name}\n\n{}.\n", about(command));
         let first = own.iter().position(|rows| *rows == own[n]);
@@ -90,9 +90,9 @@ fn about(command: &Command) -> String {
         .unwrap_or_default()
 }
 
-/// Returns the deduplicated `shared` rows, plus the global flags and `POSTROAD_LOG`, which has no
-/// flag.
-fn common(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
+/// Returns the table rows for flags that many commands share: `shared` without duplicates, plus the
+/// global flags and `POSTROAD_LOG`, which has no flag.
+fn common_flag_rows(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
     let mut rows: Vec<Vec<String>> = shared.iter().flatten().cloned().collect();
     rows.extend(flags(program));
     rows.push(vec![
@@ -107,9 +107,9 @@ fn common(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
 }
 
 /// Recursively collects the runnable commands with their full names.
-fn collect<'a>(command: &'a Command, name: String, into: &mut Vec<(String, &'a Command)>) {
+fn collect_commands<'a>(command: &'a Command, name: String, into: &mut Vec<(String, &'a Command)>) {
     for below in command.get_subcommands() {
-        collect(below, format!("{name} {}", below.get_name()), into);
+        collect_commands(below, format!("{name} {}", below.get_name()), into);
     }
     if !command.is_subcommand_required_set() {
         into.push((name, command));
@@ -121,12 +121,12 @@ fn flags(command: &Command) -> Vec<Vec<String>> {
     let shown = command
         .get_arguments()
         .filter(|argument| !argument.is_hide_set());
-    let mut rows: Vec<Vec<String>> = shown.map(row).collect();
+    let mut rows: Vec<Vec<String>> = shown.map(flag_row).collect();
     sort(&mut rows);
     rows
 }
 
-fn row(argument: &Arg) -> Vec<String> {
+fn flag_row(argument: &Arg) -> Vec<String> {
     let takes = argument.get_action().takes_values();
     let value = argument
         .get_value_names()

@@ -24,7 +24,7 @@ pub fn page() -> Result<String> {
          second table, and a\n`message` that names the objects concerned and says what to do.\n\n\
          ```sh\nkubectl --namespace mail describe relaydomain example-com\n```",
     );
-    let kinds = kinds()?;
+    let kinds = kinds_by_condition()?;
     let mut types = Vec::new();
     for (name, meaning) in operator::TYPES {
         let kinds = kinds
@@ -68,7 +68,7 @@ pub fn page() -> Result<String> {
 }
 
 /// Maps each condition type to the kinds whose CRD lists it.
-fn kinds() -> Result<BTreeMap<String, Vec<String>>> {
+fn kinds_by_condition() -> Result<BTreeMap<String, Vec<String>>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for crd in resource::crds() {
         let kind = crd.spec.names.kind.clone();

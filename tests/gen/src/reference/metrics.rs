@@ -170,11 +170,11 @@ mod tests {
     use super::*;
 
     /// Appends all source files under `directory`, except `describe.rs`, to `into`.
-    fn sources(directory: &Path, into: &mut String) {
+    fn read_sources(directory: &Path, into: &mut String) {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                sources(&path, into);
+                read_sources(&path, into);
             } else if !path.ends_with("describe.rs") {
                 into.push_str(&fs::read_to_string(path).unwrap());
             }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     /// Returns the text up to the parenthesis that closes an already open one.
-    fn arguments(text: &str) -> &str {
+    fn macro_arguments(text: &str) -> &str {
         let mut depth = 1;
         let end = text.find(|c| {
             depth += i32::from(c == '(') - i32::from(c == ')');
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_suffix_of_each_name_fits_its_type() {
+    fn metric_name_suffixes_match_their_types() {
         let mut gauges = BTreeSet::new();
         for &(kind, metrics) in SOURCES.iter().flat_map(|source| source.types) {
             for &(name, ..) in metrics {
@@ -223,12 +223,17 @@ mod tests {
         {
             let mut text = String::new();
             for path in *paths {
-                sources(&root.unwrap().join(path), &mut text);
+                read_sources(&root.unwrap().join(path), &mut text);
             }
-            // This metric is recorded without a macro.
+            // The CPU time metric is recorded without a macro, so the source scan below would not
+            // find it.
             let mut counted = BTreeSet::from([postroad::CPU_SECONDS.0]);
             for kind in ["counter", "gauge", "histogram"] {
-                for call in text.split(&format!("{kind}!(")).skip(1).map(arguments) {
+                for call in text
+                    .split(&format!("{kind}!("))
+                    .skip(1)
+                    .map(macro_arguments)
+                {
                     let Some((name, rest)) = call
                         .trim()
                         .strip_prefix('"')

@@ -13,7 +13,7 @@ use anyhow::Result;
 
 use crate::GeneratedFile;
 
-/// All pages.
+/// Generates all pages of `docs/reference`.
 pub fn pages(root: &Path) -> Result<Vec<GeneratedFile>> {
     let page = |name: &str, text: String| GeneratedFile {
         path: Path::new("docs/reference").join(name),
@@ -29,8 +29,8 @@ pub fn pages(root: &Path) -> Result<Vec<GeneratedFile>> {
     ])
 }
 
-/// The beginning of a page: a hidden comment that names the source file, the title, and an
-/// introduction.
+/// Returns the beginning of a reference page: a hidden comment that names the source file, the
+/// title, and an introduction.
 fn page_header(source: &str, title: &str, about: &str) -> String {
     format!("<!-- Written by `cargo run -p gen` from {source}. -->\n\n# {title}\n\n{about}\n")
 }

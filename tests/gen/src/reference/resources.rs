@@ -17,7 +17,7 @@ pub fn page() -> String {
         .iter()
         .map(|crd| serde_json::to_value(crd).expect("a definition is JSON"))
         .collect();
-    kinds.sort_by_key(|crd| text(crd, "/spec/names/kind").to_owned());
+    kinds.sort_by_key(|crd| text_at(crd, "/spec/names/kind").to_owned());
     let mut page = page_header(
         "the types in `crates/cluster/resource/src/kind`",
         "Resources",
@@ -25,25 +25,25 @@ pub fn page() -> String {
          `status.conditions` means.\nFields below `spec` are also those of files that are given with `-f`; `status` is written by the operator.",
     );
     let links = kinds.iter().map(|crd| {
-        let kind = text(crd, "/spec/names/kind");
+        let kind = text_at(crd, "/spec/names/kind");
         format!("[{kind}](#{})", kind.to_lowercase())
     });
     page += &format!("\n{}\n", links.collect::<Vec<_>>().join(" · "));
     let mut conditions = Vec::new();
     for crd in &kinds {
-        let kind = text(crd, "/spec/names/kind");
+        let kind = text_at(crd, "/spec/names/kind");
         let schema = "/spec/versions/0/schema/openAPIV3Schema";
         page += &format!(
             "\n## {kind}\n\n{} Short name: `{}`.\n",
-            text(crd, &format!("{schema}/description")),
-            text(crd, "/spec/names/shortNames/0"),
+            text_at(crd, &format!("{schema}/description")),
+            text_at(crd, "/spec/names/shortNames/0"),
         );
-        for (part, types) in ["spec", "status"].into_iter().zip(types(kind)) {
+        for (part, types) in ["spec", "status"].into_iter().zip(derived_schemas(kind)) {
             let Some(schema) = crd.pointer(&format!("{schema}/properties/{part}")) else {
                 continue;
             };
             let mut rows = Vec::new();
-            fields(&mut rows, part, schema, &types, &types);
+            append_field_rows(&mut rows, part, schema, &types, &types);
             if part == "spec" {
                 page += &table(&COLUMNS, &rows);
                 continue;
@@ -61,13 +61,13 @@ pub fn page() -> String {
     page
 }
 
-fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
+fn text_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or("")
 }
 
 /// Returns the derived schemas of `spec` and `status`. Unlike the CRDs, they describe individual
 /// enum values.
-fn types(kind: &str) -> [Value; 2] {
+fn derived_schemas(kind: &str) -> [Value; 2] {
     fn schema<T: JsonSchema>() -> Value {
         let generator = SchemaSettings::draft2020_12().into_generator();
         generator.into_root_schema_for::<T>().to_value()
@@ -97,9 +97,15 @@ fn types(kind: &str) -> [Value; 2] {
     }
 }
 
-/// Appends one row per field under `path`. `derived` is the matching node of `root`, the schema
-/// from `types`.
-fn fields(rows: &mut Vec<Vec<String>>, path: &str, schema: &Value, derived: &Value, root: &Value) {
+/// Appends one table row per field of the CRD `schema` under `path`, recursively. `root` is the
+/// schema derived from the Rust type, and `derived` is its node for `path`.
+fn append_field_rows(
+    rows: &mut Vec<Vec<String>>,
+    path: &str,
+    schema: &Value,
+    derived: &Value,
+    root: &Value,
+) {
     let empty = Map::new();
     let required = schema["required"].as_array();
     for (name, field) in schema["properties"].as_object().unwrap_or(&empty) {
@@ -126,17 +132,17 @@ fn fields(rows: &mut Vec<Vec<String>>, path: &str, schema: &Value, derived: &Val
         };
         let mut meaning = field["description"].as_str().unwrap_or("").to_owned();
         for word in derived["oneOf"].as_array().into_iter().flatten() {
-            let (word, means) = (text(word, "/const"), text(word, "/description"));
+            let (word, means) = (text_at(word, "/const"), text_at(word, "/description"));
             meaning += &format!("<br>`{word}`: {means}");
         }
         rows.push(vec![
             format!("`{path}`"),
             kind,
             default,
-            limits(field),
+            describe_limits(field),
             meaning,
         ]);
-        fields(rows, &path, inner, derived, root);
+        append_field_rows(rows, &path, inner, derived, root);
     }
 }
 
@@ -154,7 +160,7 @@ fn resolve<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     }
 }
 
-fn limits(field: &Value) -> String {
+fn describe_limits(field: &Value) -> String {
     let mut parts = Vec::new();
     let number = |name: &str| field[name].as_f64();
     match (number("minimum"), number("maximum")) {

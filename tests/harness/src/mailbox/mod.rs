@@ -23,14 +23,15 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use names::Zone;
-pub use record::{AcceptedRecipient, Connection, Record};
+pub use record::{AcceptedRecipient, Connection, ProviderActivity};
 
-/// Number of addresses of a per-domain MX host. Two give the sender a fallback.
-const OWN_HOST_ADDRESSES: usize = 2;
+/// Number of IP addresses of each MX host when every domain has its own host. Two give the sender a
+/// fallback.
+const PER_DOMAIN_HOST_ADDRESSES: usize = 2;
 /// Listen backlog for a host that starts listening late. Exceeds what any test opens at once.
 const BACKLOG: u32 = 1024;
 
-/// A point in an SMTP session at which the provider's behaviour is consulted.
+/// A point in an SMTP session at which the fake provider's behaviour callback decides how to reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A connection was accepted.
@@ -40,7 +41,7 @@ pub enum Step {
     },
     /// A MAIL command.
     Mail {
-        /// Messages that this connection has delivered.
+        /// Number of messages already accepted on this connection.
         delivered: usize,
     },
     /// The final dot.
@@ -59,7 +60,8 @@ pub enum Answer {
     HangUp,
 }
 
-/// Decides each step for all hosts of a provider.
+/// Callback that decides the reply at each SMTP session step. All hosts of a provider share one
+/// callback.
 pub type Behaviour = Box<dyn FnMut(Step, Instant) -> Answer + Send>;
 
 /// The MX records of a provider's domains.
@@ -104,7 +106,7 @@ impl Script {
 }
 
 struct ProviderState {
-    record: Record,
+    record: ProviderActivity,
     behaviour: Behaviour,
 }
 
@@ -124,14 +126,15 @@ impl Provider {
         self.state.lock()
     }
 
-    /// Calls a closure with the activity record. All providers are blocked meanwhile.
-    pub fn read<T>(&self, look: impl FnOnce(&Record) -> T) -> T {
-        look(&self.lock().record)
+    /// Calls a closure with the provider's recorded activity. All fake providers share one thread,
+    /// so they may all block until it returns.
+    pub fn read<T>(&self, inspect: impl FnOnce(&ProviderActivity) -> T) -> T {
+        inspect(&self.lock().record)
     }
 
     /// Returns a copy of the activity record.
-    pub fn record(&self) -> Record {
-        self.read(Record::clone)
+    pub fn record(&self) -> ProviderActivity {
+        self.read(ProviderActivity::clone)
     }
 
     /// Returns the number of accepted messages, including duplicates.
@@ -139,7 +142,7 @@ impl Provider {
         self.read(|record| record.accepted.len())
     }
 
-    /// Starts listening, for a provider that [`FakeInternet::start_without`] left offline.
+    /// Starts listening, for a provider that [`FakeInternet::start_with_offline`] left offline.
     pub fn listen(&self) {
         self.start_listening.cancel();
     }
@@ -159,18 +162,22 @@ pub struct FakeInternet {
 impl FakeInternet {
     /// Starts the providers and name server on free ports.
     pub fn start(scripts: Vec<Script>) -> Result<FakeInternet> {
-        FakeInternet::at(0, free_port()?, scripts)
+        FakeInternet::start_on_ports(0, free_port()?, scripts)
     }
 
     /// Like `start`, but the provider named `offline` refuses TCP connections until
     /// [`Provider::listen`].
-    pub fn start_without(scripts: Vec<Script>, offline: &str) -> Result<FakeInternet> {
+    pub fn start_with_offline(scripts: Vec<Script>, offline: &str) -> Result<FakeInternet> {
         FakeInternet::open(0, free_port()?, scripts, Some(offline))
     }
 
     /// Starts the providers and name server on these ports, in the calling thread's network
     /// namespace.
-    pub fn at(dns_port: u16, smtp_port: u16, scripts: Vec<Script>) -> Result<FakeInternet> {
+    pub fn start_on_ports(
+        dns_port: u16,
+        smtp_port: u16,
+        scripts: Vec<Script>,
+    ) -> Result<FakeInternet> {
         FakeInternet::open(dns_port, smtp_port, scripts, None)
     }
 
@@ -192,7 +199,7 @@ impl FakeInternet {
             let number = u8::try_from(number).context("more than 256 providers")?;
             let hosts = match &script.mx {
                 Mx::Shared(hosts) => hosts.len(),
-                Mx::PerDomain(_) => OWN_HOST_ADDRESSES,
+                Mx::PerDomain(_) => PER_DOMAIN_HOST_ADDRESSES,
             };
             let addresses: Vec<Ipv4Addr> = (1..255)
                 .take(hosts)
@@ -202,7 +209,7 @@ impl FakeInternet {
                 name: script.name,
                 delay: script.delay,
                 state: Arc::new(Mutex::new(ProviderState {
-                    record: Record::default(),
+                    record: ProviderActivity::default(),
                     behaviour: script.behaviour,
                 })),
                 start_listening: CancellationToken::new(),

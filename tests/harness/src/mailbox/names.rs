@@ -11,7 +11,7 @@ use crate::name_server::{NXDOMAIN, PACKET_BYTES_MAX, encode_name, reply};
 const A: u16 = 1;
 const MX: u16 = 15;
 
-/// The names of one provider.
+/// The DNS zone of one fake provider: its domain, MX hosts and their addresses.
 pub(super) struct Zone {
     pub(super) domain: String,
     pub(super) mx: Mx,
@@ -23,7 +23,7 @@ impl Zone {
     fn records(&self, name: &str) -> Option<(u16, Vec<Vec<u8>>)> {
         let mx = |host: &str| [vec![0, 10], encode_name(host)].concat();
         let a = |address: &Ipv4Addr| address.octets().to_vec();
-        let is_domain = name == self.domain || is_below(name, &self.domain);
+        let is_domain = name == self.domain || is_subdomain(name, &self.domain);
         match &self.mx {
             Mx::Shared(hosts) if is_domain => {
                 Some((MX, hosts.iter().map(|host| mx(host.as_str())).collect()))
@@ -37,13 +37,13 @@ impl Zone {
                 Some((MX, vec![mx(&host)]))
             }
             Mx::PerDomain(suffix) => {
-                is_below(name, suffix).then(|| (A, self.addresses.iter().map(a).collect()))
+                is_subdomain(name, suffix).then(|| (A, self.addresses.iter().map(a).collect()))
             }
         }
     }
 }
 
-fn is_below(name: &str, suffix: &str) -> bool {
+fn is_subdomain(name: &str, suffix: &str) -> bool {
     name.strip_suffix(suffix)
         .is_some_and(|front| front.ends_with('.'))
 }

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 /// One connection, whether accepted or rejected.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// When it was accepted.
-    pub begun: Instant,
-    /// Set just before the closing reply, or when the client disconnects.
+    /// When the TCP connection was accepted.
+    pub started: Instant,
+    /// When the connection ended: just before the closing reply, or when the client disconnected.
+    /// `None` while it is open.
     pub ended: Option<Instant>,
     /// The client's EHLO name; empty before EHLO.
     pub ehlo_name: String,
@@ -33,7 +34,7 @@ impl AcceptedRecipient {
 
 /// A provider's recorded activity. Each list is chronological.
 #[derive(Clone, Debug, Default)]
-pub struct Record {
+pub struct ProviderActivity {
     /// All connections.
     pub connections: Vec<Connection>,
     /// Number of open connections.
@@ -46,17 +47,17 @@ pub struct Record {
     pub accepted: Vec<AcceptedRecipient>,
     /// Time and reply of each scripted rejection.
     pub refusals: Vec<(Instant, &'static str)>,
-    /// Connections that the behaviour ended without a reply.
+    /// Number of connections that the scripted behaviour closed without a reply.
     pub hang_ups: usize,
 }
 
-impl Record {
+impl ProviderActivity {
     /// Records a new connection and returns its index.
     pub(super) fn begin(&mut self, now: Instant) -> usize {
         self.open += 1;
         self.peak_open = self.peak_open.max(self.open);
         self.connections.push(Connection {
-            begun: now,
+            started: now,
             ended: None,
             ehlo_name: String::new(),
         });
@@ -81,7 +82,7 @@ impl Record {
         self.mails.iter().enumerate().map(from).max().unwrap_or(0)
     }
 
-    /// The EHLO names of the connections that are open.
+    /// Returns the EHLO names of the open connections.
     pub fn open_ehlo_names(&self) -> Vec<String> {
         let open = self.connections.iter().filter(|one| one.ended.is_none());
         open.map(|one| one.ehlo_name.clone()).collect()
@@ -97,9 +98,9 @@ mod tests {
         let start = Instant::now();
         let most = |millis: &[u64]| {
             let at = |ms: &u64| start + Duration::from_millis(*ms);
-            let record = Record {
+            let record = ProviderActivity {
                 mails: millis.iter().map(at).collect(),
-                ..Record::default()
+                ..ProviderActivity::default()
             };
             record.peak_mails_per_second()
         };
@@ -109,8 +110,8 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_ends_once() {
-        let (mut record, now) = (Record::default(), Instant::now());
+    fn ending_a_connection_is_idempotent() {
+        let (mut record, now) = (ProviderActivity::default(), Instant::now());
         let first = record.begin(now);
         record.begin(now);
         record.end(first, now);

@@ -50,7 +50,7 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             None => keep_open("220 provider.test ESMTP"),
         };
         tokio::spawn(async move {
-            // Connection errors are the client's concern.
+            // Ignore I/O errors: the client under test must handle a broken connection itself.
             let _ = session.run_dialogue(greeting).await;
             session.end();
         });
@@ -72,7 +72,8 @@ impl Session {
         self.provider.lock().record.end(self.number, Instant::now());
     }
 
-    /// Consults the behaviour, and records and returns any rejection.
+    /// Asks the provider's behaviour callback how to answer `step`. Records and returns a rejection
+    /// or hang-up; returns `None` to accept.
     fn refusal(&self, step: Step) -> Option<Reply> {
         let mut guard = self.provider.lock();
         let (state, now) = (&mut *guard, Instant::now());
@@ -114,22 +115,22 @@ impl Session {
                 out.clear();
             }
             reply = if wants_content {
-                self.content().await?
+                self.receive_content().await?
             } else {
-                let line = self.line().await?;
-                self.command(String::from_utf8_lossy(&line).trim_end())
+                let line = self.read_line().await?;
+                self.handle_command(String::from_utf8_lossy(&line).trim_end())
             };
         }
     }
 
-    async fn line(&mut self) -> Result<Vec<u8>> {
+    async fn read_line(&mut self) -> Result<Vec<u8>> {
         let mut line = Vec::new();
         let read = self.stream.read_until(b'\n', &mut line).await?;
         ensure!(read > 0, "the client is gone");
         Ok(line)
     }
 
-    fn command(&mut self, line: &str) -> Reply {
+    fn handle_command(&mut self, line: &str) -> Reply {
         let (verb, argument) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
@@ -166,8 +167,8 @@ impl Session {
         }
     }
 
-    async fn content(&mut self) -> Result<Reply> {
-        while self.line().await? != b".\r\n" {}
+    async fn receive_content(&mut self) -> Result<Reply> {
+        while self.read_line().await? != b".\r\n" {}
         if !self.provider.delay.is_zero() {
             tokio::time::sleep(self.provider.delay).await;
         }

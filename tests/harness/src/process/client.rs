@@ -37,8 +37,8 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub struct Attempt {
     /// When the final dot was sent, or the start of the attempt if it was not.
-    pub begun: Instant,
-    /// When it ended.
+    pub started: Instant,
+    /// When the attempt ended.
     pub ended: Instant,
     /// The attempt's outcome.
     pub outcome: Outcome,
@@ -47,14 +47,14 @@ pub struct Attempt {
     pub queued_as: Option<String>,
 }
 
-/// All attempts, by message.
+/// The load generator's record of all submission attempts, by message ID.
 #[derive(Default)]
-pub struct Ledger {
+pub struct AttemptLog {
     attempts: Mutex<BTreeMap<u64, Vec<Attempt>>>,
     acked: AtomicU64,
 }
 
-impl Ledger {
+impl AttemptLog {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<Attempt>>> {
         self.attempts.lock()
     }
@@ -63,7 +63,7 @@ impl Ledger {
         let acked = outcome == Outcome::Acked;
         let ended = Instant::now();
         let attempt = Attempt {
-            begun,
+            started: begun,
             ended,
             outcome,
             queued_as,
@@ -77,7 +77,7 @@ impl Ledger {
         self.acked.load(Ordering::SeqCst)
     }
 
-    /// All attempts so far.
+    /// Returns all submission attempts so far, by message ID.
     pub fn attempts(&self) -> BTreeMap<u64, Vec<Attempt>> {
         self.lock().clone()
     }
@@ -112,9 +112,10 @@ impl Ledger {
     /// Returns the longest wait for a 250 among messages acknowledged in `[from, to]`.
     pub fn longest_wait(&self, from: Instant, to: Instant) -> Duration {
         let attempts = self.lock();
-        let of = |a: &&Attempt| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to;
-        let all = attempts.values().flatten().filter(of);
-        all.map(|a| a.ended - a.begun).max().unwrap_or_default()
+        let is_acked_in_range =
+            |a: &&Attempt| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to;
+        let all = attempts.values().flatten().filter(is_acked_in_range);
+        all.map(|a| a.ended - a.started).max().unwrap_or_default()
     }
 }
 
@@ -122,7 +123,7 @@ impl Ledger {
 #[derive(Clone)]
 pub struct Load {
     /// ID of the first message.
-    pub first: u64,
+    pub first_id: u64,
     /// Number of messages.
     pub count: u64,
     /// Number of concurrent connections.
@@ -141,7 +142,7 @@ impl Load {
     /// Returns a load of `count` messages of up to 10 KiB, over ten connections.
     pub fn new(count: u64, domains: &[&str]) -> Load {
         Load {
-            first: 0,
+            first_id: 0,
             count,
             connections: 10,
             sender: "sender@origin.test".to_owned(),
@@ -186,7 +187,7 @@ impl Load {
 /// A running load generator.
 pub struct Client {
     /// The record of all attempts.
-    pub ledger: Arc<Ledger>,
+    pub attempt_log: Arc<AttemptLog>,
     /// The workload being sent.
     pub load: Load,
     stop: Arc<AtomicBool>,
@@ -194,15 +195,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// Sends to these ports on loopback.
+    /// Starts sending `load` to the edge nodes at these loopback ports.
     pub fn start(edges: &[u16], load: Load) -> Client {
         let here = |port: &u16| SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
         Client::start_at(edges.iter().map(here).collect(), load)
     }
 
-    /// Sends to these addresses.
+    /// Starts sending `load` to the edge nodes at these addresses.
     pub fn start_at(edges: Vec<SocketAddr>, load: Load) -> Client {
-        let ledger = Arc::new(Ledger::default());
+        let ledger = Arc::new(AttemptLog::default());
         let stop = Arc::new(AtomicBool::new(false));
         let next = Arc::new(AtomicU64::new(0));
         let shared = Arc::new(load.clone());
@@ -210,16 +211,16 @@ impl Client {
         for n in 0..load.connections {
             let worker = Worker {
                 edges: edges.clone(),
-                at: n,
+                edge_index: n,
                 load: shared.clone(),
-                ledger: ledger.clone(),
+                attempt_log: ledger.clone(),
                 stop: stop.clone(),
                 next: next.clone(),
             };
             tasks.spawn(worker.run());
         }
         Client {
-            ledger,
+            attempt_log: ledger,
             load,
             stop,
             tasks,
@@ -227,14 +228,14 @@ impl Client {
     }
 
     /// Waits until `count` messages have got 250.
-    pub async fn wait_for_acks(&self, count: u64, within: Duration) -> Result<()> {
-        let until = Instant::now() + within;
-        while self.ledger.acked() < count {
+    pub async fn wait_for_acks(&self, count: u64, timeout: Duration) -> Result<()> {
+        let until = Instant::now() + timeout;
+        while self.attempt_log.acked() < count {
             if Instant::now() > until {
                 bail!(
-                    "{} of {count} messages got 250 in {within:?}; refusals: {:#?}",
-                    self.ledger.acked(),
-                    self.ledger.refusals()
+                    "{} of {count} messages got 250 in {timeout:?}; refusals: {:#?}",
+                    self.attempt_log.acked(),
+                    self.attempt_log.refusals()
                 );
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -243,8 +244,8 @@ impl Client {
     }
 
     /// Waits until every message got 250.
-    pub async fn wait_until_done(&mut self, within: Duration) -> Result<()> {
-        self.wait_for_acks(self.load.count, within).await?;
+    pub async fn wait_until_done(&mut self, timeout: Duration) -> Result<()> {
+        self.wait_for_acks(self.load.count, timeout).await?;
         self.stop().await;
         Ok(())
     }
@@ -258,9 +259,9 @@ impl Client {
 
 struct Worker {
     edges: Vec<SocketAddr>,
-    at: usize,
+    edge_index: usize,
     load: Arc<Load>,
-    ledger: Arc<Ledger>,
+    attempt_log: Arc<AttemptLog>,
     stop: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
 }
@@ -277,7 +278,7 @@ impl Worker {
             if number >= self.load.count {
                 break;
             }
-            let id = self.load.first + number;
+            let id = self.load.first_id + number;
             let message = self.load.message(id);
             while !self.stopped() {
                 if let Some(open) = self.attempt(connection.take(), id, &message).await {
@@ -285,7 +286,7 @@ impl Worker {
                     break;
                 }
                 // Fail over to the next edge, as a mail server would to the next MX.
-                self.at += 1;
+                self.edge_index += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             if self.stopped() {
@@ -312,10 +313,12 @@ impl Worker {
         let attempt = async {
             let mut connection = match open {
                 Some(connection) => connection,
-                None => match Connection::open(self.edges[self.at % self.edges.len()]).await? {
-                    Ok(connection) => connection,
-                    Err(refused) => return Ok((None, Err(refused))),
-                },
+                None => {
+                    match Connection::open(self.edges[self.edge_index % self.edges.len()]).await? {
+                        Ok(connection) => connection,
+                        Err(refused) => return Ok((None, Err(refused))),
+                    }
+                }
             };
             let to = format!("r{id}@{}", self.load.domain(id));
             let answer = connection
@@ -334,7 +337,7 @@ impl Worker {
             _ => (Outcome::Broken, None, None),
         };
         let acked = outcome == Outcome::Acked;
-        self.ledger.record(id, begun, outcome, queued_as);
+        self.attempt_log.record(id, begun, outcome, queued_as);
         acked.then(|| connection.filter(|c| c.sent < MESSAGES_PER_CONNECTION))
     }
 }
@@ -410,7 +413,7 @@ impl Connection {
         })?))
     }
 
-    /// The last line of a reply.
+    /// Reads an SMTP reply and returns its last line.
     async fn reply(&mut self) -> Result<String> {
         loop {
             let mut line = String::new();

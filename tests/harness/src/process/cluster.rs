@@ -1,7 +1,7 @@
 //! A cluster of real processes on loopback.
 
-mod asked;
-mod monitored;
+mod commands;
+mod monitoring;
 mod queues;
 
 use std::collections::BTreeMap;
@@ -16,12 +16,12 @@ use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 
-use super::cut::{BASE_GID, Partition};
 use super::net::http_get;
 use super::node::{Process, program};
+use super::partition::{BASE_GID, Partition};
 use crate::name_server;
 
-const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
+const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
 /// Timeout for a node to become ready. Elections take two seconds, or longer on a loaded machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Number of consecutive polls that must find the queue empty.
@@ -54,7 +54,8 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// Three queue nodes, two edges and two delivery nodes for mail to these domains.
+    /// Returns a spec with three queue nodes, two edges and two delivery nodes. `relays` maps each
+    /// domain to the loopback port of its next hop.
     pub fn full(relays: &[(&str, u16)]) -> Spec {
         Spec {
             queues: 3,
@@ -70,7 +71,7 @@ impl Spec {
     }
 
     /// Adds arguments for one node.
-    pub fn with(mut self, name: &str, args: &[&str]) -> Spec {
+    pub fn with_args(mut self, name: &str, args: &[&str]) -> Spec {
         let more = self.extra_args.entry(name.to_owned()).or_default();
         more.extend(args.iter().map(|a| (*a).to_owned()));
         self
@@ -81,19 +82,20 @@ impl Spec {
 struct NodeConfig {
     args: Vec<String>,
     log: PathBuf,
-    admin: u16,
+    admin_port: u16,
 }
 
-/// The processes and their directories.
+/// A test cluster of `postroad` processes on loopback, with their data directories and
+/// certificates.
 pub struct Cluster {
     // Declared before `dir`, so that all processes stop before it is deleted.
     running: BTreeMap<String, Process>,
     node_configs: BTreeMap<String, NodeConfig>,
     /// The SMTP port of each edge.
     pub edges: Vec<u16>,
-    clients: BTreeMap<u32, String>,
-    initial: String,
-    peers: BTreeMap<u32, u16>,
+    client_addresses: BTreeMap<u32, String>,
+    initial_cluster: String,
+    peer_ports: BTreeMap<u32, u16>,
     spec: Spec,
     dir: TempDir,
 }
@@ -113,7 +115,7 @@ impl Cluster {
             cluster.spawn(name)?;
         }
         for name in &names {
-            cluster.ready(name).await?;
+            cluster.wait_until_ready(name).await?;
         }
         Ok(cluster)
     }
@@ -126,17 +128,20 @@ impl Cluster {
             running: BTreeMap::new(),
             node_configs: BTreeMap::new(),
             edges: Vec::new(),
-            clients: BTreeMap::new(),
-            initial: String::new(),
-            peers: BTreeMap::new(),
+            client_addresses: BTreeMap::new(),
+            initial_cluster: String::new(),
+            peer_ports: BTreeMap::new(),
             spec,
             dir,
         };
         let ca = cluster.dir.path().join("ca");
         pki::init("chaos", &ca)?;
-        pki::issue(&ca, Role::Admin, "admin", &cluster.pki("admin"))?;
-        std::fs::create_dir(cluster.files())?;
-        std::fs::write(cluster.files().join("all.yaml"), cluster.resources())?;
+        pki::issue(&ca, Role::Admin, "admin", &cluster.pki_dir("admin"))?;
+        std::fs::create_dir(cluster.resources_dir())?;
+        std::fs::write(
+            cluster.resources_dir().join("all.yaml"),
+            cluster.resources(),
+        )?;
         let peers: Vec<u16> = (0..cluster.spec.queues)
             .map(|_| free_port())
             .collect::<std::io::Result<_>>()?;
@@ -144,11 +149,11 @@ impl Cluster {
             .zip(&peers)
             .map(|(id, port)| format!("{id}=127.0.0.1:{port}"))
             .collect();
-        cluster.initial = initial.join(",");
+        cluster.initial_cluster = initial.join(",");
         for (id, peer) in (1..).zip(&peers) {
             cluster.configure_queue_node(id, *peer, "new")?;
         }
-        let queue: Vec<String> = cluster.clients.values().cloned().collect();
+        let queue: Vec<String> = cluster.client_addresses.values().cloned().collect();
         let queue = queue.join(",");
         for n in 1..=cluster.spec.edges {
             let port = free_port()?;
@@ -188,20 +193,20 @@ impl Cluster {
 
     fn configure_node(&mut self, role: Role, id: &str, args: &[&str]) -> Result<()> {
         let name = format!("{role}-{id}");
-        let pki = self.pki(&name);
+        let pki = self.pki_dir(&name);
         // A queue node's certificate names its id.
         let subject = if role == Role::Queue { id } else { &name };
         pki::issue(&self.dir.path().join("ca"), role, subject, &pki)?;
         let admin = free_port()?;
         let mut all = vec![role.to_string()];
         all.extend(args.iter().map(|a| (*a).to_owned()));
-        all.extend(["--pki".to_owned(), text(&pki)?]);
+        all.extend(["--pki".to_owned(), path_to_string(&pki)?]);
         if !self.spec.config_from_queue {
-            all.extend(["--files".to_owned(), text(&self.files())?]);
+            all.extend(["--files".to_owned(), path_to_string(&self.resources_dir())?]);
         }
         all.extend(["--admin-listen".to_owned(), format!("127.0.0.1:{admin}")]);
         if role != Role::Edge {
-            all.extend(["--data".to_owned(), text(&self.data(&name))?]);
+            all.extend(["--data".to_owned(), path_to_string(&self.data_dir(&name))?]);
         }
         all.extend(self.spec.extra_args.get(&name).cloned().unwrap_or_default());
         let log = self.dir.path().join(format!("{name}.log"));
@@ -210,14 +215,14 @@ impl Cluster {
             NodeConfig {
                 args: all,
                 log,
-                admin,
+                admin_port: admin,
             },
         );
         Ok(())
     }
 
     fn resources(&self) -> String {
-        // The shortest times that a RelayCluster may declare.
+        // Use the shortest retry intervals that a RelayCluster allows.
         let mut all = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayCluster
@@ -239,17 +244,17 @@ spec: {limits: {connectionsPerSource: 1000}}
         all
     }
 
-    fn pki(&self, name: &str) -> PathBuf {
+    fn pki_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(format!("pki-{name}"))
     }
 
-    /// The directory of resources.
-    pub fn files(&self) -> PathBuf {
+    /// Returns the directory of the resource YAML files that the nodes read.
+    pub fn resources_dir(&self) -> PathBuf {
         self.dir.path().join("resources")
     }
 
-    /// The data directory of a node.
-    pub fn data(&self, name: &str) -> PathBuf {
+    /// Returns the data directory of a node.
+    pub fn data_dir(&self, name: &str) -> PathBuf {
         let usual = || self.dir.path().join(format!("data-{name}"));
         self.spec.data.get(name).cloned().unwrap_or_else(usual)
     }
@@ -267,18 +272,26 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Like `spawn`, with another binary, such as an earlier release.
     pub fn spawn_program(&mut self, name: &str, program: &Path) -> Result<()> {
-        let place = self.node_configs.get(name).context("no such node")?;
+        let node_config = self.node_configs.get(name).context("no such node")?;
         let group = queue_id(name)
             .filter(|_| self.spec.partitionable)
             .map(|id| BASE_GID + id);
-        // Use the environment, because first-release edges do not know the flag.
+        // Pass the resolver in an environment variable, because edges of the first release do not
+        // know `--resolver`.
         let env = [("POSTROAD_RESOLVER", name_server::empty())];
-        let process = Process::start_with(program, name, &place.args, &env, &place.log, group)?;
+        let process = Process::start_with(
+            program,
+            name,
+            &node_config.args,
+            &env,
+            &node_config.log,
+            group,
+        )?;
         self.running.insert(name.to_owned(), process);
         Ok(())
     }
 
-    /// The process of a node.
+    /// Returns the process of a running node.
     pub fn process(&mut self, name: &str) -> Result<&mut Process> {
         self.running
             .get_mut(name)
@@ -286,11 +299,15 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Waits until a node's readiness check passes.
-    pub async fn ready(&mut self, name: &str) -> Result<()> {
+    pub async fn wait_until_ready(&mut self, name: &str) -> Result<()> {
         let until = Instant::now() + READY_TIMEOUT;
         loop {
             self.process(name)?.check_running()?;
-            let admin = self.node_configs.get(name).context("no such node")?.admin;
+            let admin = self
+                .node_configs
+                .get(name)
+                .context("no such node")?
+                .admin_port;
             let answer = http_get(admin, "/readyz").await;
             if answer.as_ref().is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
                 return Ok(());
@@ -305,22 +322,26 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Returns whether a node's readiness check passes.
     pub async fn is_ready(&self, name: &str) -> bool {
-        let Some(place) = self.node_configs.get(name) else {
+        let Some(node_config) = self.node_configs.get(name) else {
             return false;
         };
-        let answer = http_get(place.admin, "/readyz").await;
+        let answer = http_get(node_config.admin_port, "/readyz").await;
         answer.is_ok_and(|a| a.starts_with("HTTP/1.1 200"))
     }
 
     /// Returns a node's entire log, across restarts.
     pub fn full_log(&self, name: &str) -> Result<String> {
-        let place = self.node_configs.get(name).context("no such node")?;
-        Ok(std::fs::read_to_string(&place.log)?)
+        let node_config = self.node_configs.get(name).context("no such node")?;
+        Ok(std::fs::read_to_string(&node_config.log)?)
     }
 
     /// Returns a node's `/metrics` response.
     pub async fn metrics(&self, name: &str) -> Result<String> {
-        let admin = self.node_configs.get(name).context("no such node")?.admin;
+        let admin = self
+            .node_configs
+            .get(name)
+            .context("no such node")?
+            .admin_port;
         http_get(admin, "/metrics").await
     }
 
@@ -332,10 +353,10 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Sends SIGTERM and waits for a clean exit.
-    pub async fn terminate(&mut self, name: &str, within: Duration) -> Result<()> {
+    pub async fn terminate(&mut self, name: &str, timeout: Duration) -> Result<()> {
         let process = self.process(name)?;
         process.terminate()?;
-        let status = process.end(within).await?;
+        let status = process.wait_for_exit(timeout).await?;
         ensure!(
             status.success(),
             "{name} ended with {status}\n{}",
@@ -351,12 +372,12 @@ spec: {limits: {connectionsPerSource: 1000}}
         ensure!(self.spec.partitionable, "the cluster was not made for this");
         let id = queue_id(name).with_context(|| format!("{name} is no queue node"))?;
         let others: Vec<u16> = self
-            .peers
+            .peer_ports
             .iter()
             .filter(|(other, _)| **other != id)
             .map(|(_, port)| *port)
             .collect();
-        let port = self.peers.get(&id).context("no such node")?;
+        let port = self.peer_ports.get(&id).context("no such node")?;
         Partition::isolate(BASE_GID + id, *port, &others)
     }
 
@@ -375,22 +396,22 @@ spec: {limits: {connectionsPerSource: 1000}}
             .collect()
     }
 
-    /// A client with all rights of an administrator.
+    /// Returns a queue client with an administrator certificate.
     pub fn admin(&self) -> Result<QueueClient> {
         self.client("admin")
     }
 
-    /// A client that may append, as an edge.
+    /// Returns a queue client with an edge certificate, which may append messages.
     pub fn appender(&self) -> Result<QueueClient> {
         let ca = self.dir.path().join("ca");
-        pki::issue(&ca, Role::Edge, "appender", &self.pki("appender"))?;
+        pki::issue(&ca, Role::Edge, "appender", &self.pki_dir("appender"))?;
         self.client("appender")
     }
 
     fn client(&self, pki: &str) -> Result<QueueClient> {
         Ok(QueueClient::new(ClientConfig {
-            endpoints: self.clients.values().cloned().collect(),
-            tls: Arc::new(NodeTls::load(&self.pki(pki))?),
+            endpoints: self.client_addresses.values().cloned().collect(),
+            tls: Arc::new(NodeTls::load(&self.pki_dir(pki))?),
             name: "chaos".to_owned(),
         }))
     }
@@ -412,7 +433,7 @@ spec: {limits: {connectionsPerSource: 1000}}
                 let most = led.iter().max_by_key(|(_, count)| **count);
                 let address = most.map(|(address, _)| address.as_str());
                 let of = self
-                    .clients
+                    .client_addresses
                     .iter()
                     .find(|(_, a)| Some(a.as_str()) == address);
                 if let Some((id, _)) = of {
@@ -429,9 +450,10 @@ spec: {limits: {connectionsPerSource: 1000}}
         Ok(admin.admin().summary(10).await?.messages)
     }
 
-    /// The shards that a queue node leads, as far as this client knows.
+    /// Returns the shards that queue node `name` leads, according to the topology cached in
+    /// `admin`.
     pub fn shards_led_by(&self, admin: &QueueClient, name: &str) -> Vec<u32> {
-        let address = queue_id(name).and_then(|id| self.clients.get(&id));
+        let address = queue_id(name).and_then(|id| self.client_addresses.get(&id));
         let view = admin.view();
         let mut leaders = view.leaders();
         address
@@ -444,10 +466,10 @@ spec: {limits: {connectionsPerSource: 1000}}
     pub async fn wait_until_drained(
         &mut self,
         admin: &QueueClient,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<usize> {
-        let until = Instant::now() + within;
-        let (mut unsure, mut empty) = (0, 0);
+        let until = Instant::now() + timeout;
+        let (mut retried, mut empty) = (0, 0);
         loop {
             self.check_all_running()?;
             // Committed entries are counted only once applied, so a single poll may miss the
@@ -458,7 +480,7 @@ spec: {limits: {connectionsPerSource: 1000}}
                 false => 0,
             };
             if empty == EMPTY_POLLS {
-                return Ok(unsure);
+                return Ok(retried);
             }
             let filter = ItemFilter {
                 state: "Waiting".to_owned(),
@@ -469,22 +491,22 @@ spec: {limits: {connectionsPerSource: 1000}}
                 && !more
             {
                 let far = crate::queue::wall_ms() + 60_000;
-                let of: Vec<_> = items
+                let to_retry: Vec<_> = items
                     .iter()
                     .filter(|i| i.due_ms > far && i.attempts > 0)
                     .filter_map(|i| i.item.clone())
                     .collect();
-                if !of.is_empty() {
-                    unsure += of.len();
+                if !to_retry.is_empty() {
+                    retried += to_retry.len();
                     let _ = admin
                         .admin()
-                        .act(AdminAction::Retry, of, "chaos", "the test waits")
+                        .apply_action(AdminAction::Retry, to_retry, "chaos", "the test waits")
                         .await;
                 }
             }
             if Instant::now() > until {
                 let left = admin.admin().list(&ItemFilter::default(), 20).await;
-                bail!("the queue is not empty after {within:?}: {left:#?}");
+                bail!("the queue is not empty after {timeout:?}: {left:#?}");
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
@@ -495,7 +517,7 @@ fn queue_id(name: &str) -> Option<u32> {
     name.strip_prefix("queue-")?.parse().ok()
 }
 
-fn text(path: &Path) -> Result<String> {
+fn path_to_string(path: &Path) -> Result<String> {
     Ok(path
         .to_str()
         .context("paths of tests are UTF-8")?

@@ -15,9 +15,10 @@ pub const DAMAGED_NODE: &str = "queue-2";
 pub const HEALTHY_NODES: [&str; 2] = ["queue-1", "queue-3"];
 /// Timeout for all waits.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time after which the state is on disk. It is flushed every 2 s.
+/// Time to wait until a queue node's state is on disk. The node flushes it every 2 s.
 pub const FLUSH_WAIT: Duration = Duration::from_secs(3);
-/// Phrases that every startup refusal must contain: the node's identity and the remedy.
+/// Phrases that the log must contain when the corrupted node refuses to start: the node's identity
+/// and the remedy.
 pub const REFUSAL_PHRASES: [&str; 2] = ["queue node 2 does not start", "new node id"];
 
 /// Poll interval.
@@ -35,7 +36,7 @@ pub async fn fill_and_stop(
     let mut spec = Spec::full(&[("d0.test", sink.port)]);
     (spec.edges, spec.deliveries) = (1, 1);
     for name in HEALTHY_NODES.into_iter().chain([DAMAGED_NODE]) {
-        spec = spec.with(name, &["--segment-bytes", segment_bytes]);
+        spec = spec.with_args(name, &["--segment-bytes", segment_bytes]);
     }
     let mut cluster = Cluster::start_without(spec, "delivery-").await?;
     cluster.admin()?.ready(WAIT_TIMEOUT).await?;
@@ -62,9 +63,9 @@ pub async fn start(cluster: &mut Cluster) -> Result<StartOutcome> {
     loop {
         let process = cluster.process(DAMAGED_NODE)?;
         if let Some(status) = process.ended()? {
-            let said = process.log_tail();
-            ensure!(!status.success(), "it ended in order: {said}");
-            let last = said.lines().last().unwrap_or_default().to_owned();
+            let log = process.log_tail();
+            ensure!(!status.success(), "it ended in order: {log}");
+            let last = log.lines().last().unwrap_or_default().to_owned();
             cluster.kill(DAMAGED_NODE)?;
             return Ok(StartOutcome::Refused(last));
         }
@@ -92,14 +93,14 @@ pub fn log_tail(cluster: &mut Cluster) -> String {
 /// Waits until the healthy nodes are ready.
 pub async fn wait_for_healthy_nodes(cluster: &mut Cluster) -> Result<()> {
     for other in HEALTHY_NODES {
-        cluster.ready(other).await?;
+        cluster.wait_until_ready(other).await?;
     }
     Ok(())
 }
 
 /// Parses from a node's log the group and index of each entry whose body was repaired from another
 /// replica.
-pub fn repaired_entries(said: &str) -> BTreeSet<(u32, u64)> {
+pub fn repaired_entries(log: &str) -> BTreeSet<(u32, u64)> {
     let number = |line: &str, name: &str| {
         let (_, rest) = line.split_once(name)?;
         let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
@@ -109,7 +110,7 @@ pub fn repaired_entries(said: &str) -> BTreeSet<(u32, u64)> {
         let group = number(line, " group=")?;
         Some((u32::try_from(group).ok()?, number(line, " index=")?))
     };
-    let lines = said.lines();
+    let lines = log.lines();
     lines
         .filter(|line| line.contains("is written again"))
         .filter_map(of)
@@ -132,20 +133,24 @@ pub async fn wait_until_repaired(
         }
         if Instant::now() > until {
             let left: Vec<_> = wanted.difference(&done).collect();
-            let (all, said) = (wanted.len(), log_tail(cluster));
-            bail!("{} of {all} are not mended: {left:?}\n{said}", left.len());
+            let (all, log) = (wanted.len(), log_tail(cluster));
+            bail!("{} of {all} are not mended: {left:?}\n{log}", left.len());
         }
         tokio::time::sleep(2 * POLL_INTERVAL).await;
     }
 }
 
 /// Starts the delivery node and checks that all mail is delivered byte for byte.
-pub async fn deliver(cluster: &mut Cluster, clients: &[&Client], sink: &Sink) -> Result<()> {
+pub async fn deliver_and_verify(
+    cluster: &mut Cluster,
+    clients: &[&Client],
+    sink: &Sink,
+) -> Result<()> {
     let admin = cluster.admin()?;
     cluster.spawn("delivery-1")?;
     cluster.wait_until_drained(&admin, WAIT_TIMEOUT).await?;
     for client in clients {
-        let tally = judge(client, &[sink], &[]);
+        let tally = check_delivery(client, &[sink], &[]);
         println!("{tally}");
         tally.assert_ok();
     }
@@ -185,11 +190,11 @@ mod tests {
 
     #[test]
     fn repaired_entries_are_parsed_from_log() {
-        let said = "\
+        let log = "\
 2026-01-01T00:00:00Z  INFO spool: a damaged body came from another replica and is written again group=3 index=41
 2026-01-01T00:00:00Z ERROR spool: a damaged body is not mended yet group=3 index=42 why=\"nobody has it\"
 2026-01-01T00:00:00Z  INFO spool: a damaged body came from another replica and is written again group=1 index=7
 ";
-        assert_eq!(repaired_entries(said), BTreeSet::from([(1, 7), (3, 41)]));
+        assert_eq!(repaired_entries(log), BTreeSet::from([(1, 7), (3, 41)]));
     }
 }

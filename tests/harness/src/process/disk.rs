@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// A mounted ext4; unmounted when dropped.
+/// A small loop-mounted ext4 file system, unmounted on drop.
 pub struct SmallDisk {
     mount: PathBuf,
 }

@@ -10,8 +10,9 @@ use message::Digest;
 use super::client::{Attempt, Client, Outcome};
 use super::sink::{ReceivedMessage, Sink};
 
-/// A settle is flushed within 5 ms, plus at most one election. If a delivery node lived longer than
-/// this after the next hop's 250, a duplicate is a bug.
+/// Window after the next hop's 250 in which killing a delivery node may cause a duplicate. The node
+/// reports the delivery to the queue within 5 ms, plus at most one election, so a duplicate after a
+/// later kill is a bug.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// How long after a process is killed its buffered socket data may still be read.
 const SOCKET_LAG: Duration = Duration::from_secs(2);
@@ -27,14 +28,15 @@ pub struct KilledNode {
 
 /// Summary of what happened to a client's messages.
 #[derive(Debug, Default)]
-pub struct Tally {
-    /// Messages that got 250.
+pub struct DeliverySummary {
+    /// Number of messages that got 250.
     pub acked: usize,
-    /// Attempts whose final reply the client never received.
+    /// Number of attempts whose final reply the client never received.
     pub unknown: usize,
-    /// Duplicates caused by the client resending after a lost 250.
+    /// Number of duplicates caused by the client resending after a lost 250.
     pub resent: usize,
-    /// Duplicates caused by a delivery node dying between the final dot and the settle.
+    /// Number of duplicates caused by a delivery node dying after the final dot, before it reported
+    /// the delivery to the queue.
     pub redelivered: usize,
     /// IDs of messages that got 250 but never arrived.
     pub lost: Vec<u64>,
@@ -46,7 +48,7 @@ pub struct Tally {
     pub refusals: BTreeMap<String, usize>,
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for DeliverySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -64,10 +66,10 @@ impl fmt::Display for Tally {
     }
 }
 
-impl Tally {
+impl DeliverySummary {
     /// Describes the violation, if any: a lost or altered message, an unexplained duplicate, or a
     /// permanent rejection.
-    pub fn fault(&self) -> Option<String> {
+    pub fn violation(&self) -> Option<String> {
         let clean = self.lost.is_empty() && self.damaged.is_empty() && self.unexplained.is_empty();
         if !clean {
             return Some(format!("{self}\n{self:#?}"));
@@ -76,27 +78,29 @@ impl Tally {
         permanent.map(|text| format!("nothing here is refused for good, and was with {text}"))
     }
 
-    /// Panics when there is a fault.
+    /// Panics if a message was lost, altered, permanently rejected or duplicated without
+    /// explanation.
     pub fn assert_ok(&self) {
-        if let Some(fault) = self.fault() {
+        if let Some(fault) = self.violation() {
             panic!("{fault}");
         }
     }
 }
 
-/// Compares a client's attempts with what the sinks received.
-pub fn judge(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> Tally {
+/// Compares a client's submission attempts with the messages that the fake next hops received.
+/// `killed` lists the delivery node kills that may explain duplicates.
+pub fn check_delivery(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> DeliverySummary {
     let mut copies: HashMap<u64, Vec<ReceivedMessage>> = HashMap::new();
     for sink in sinks {
         for (id, more) in sink.copies() {
             copies.entry(id).or_default().extend(more);
         }
     }
-    let mut tally = Tally {
-        refusals: client.ledger.refusals(),
-        ..Tally::default()
+    let mut tally = DeliverySummary {
+        refusals: client.attempt_log.refusals(),
+        ..DeliverySummary::default()
     };
-    for (id, attempts) in client.ledger.attempts() {
+    for (id, attempts) in client.attempt_log.attempts() {
         let own = copies.remove(&id).unwrap_or_default();
         tally_message(&mut tally, id, &attempts, &own, client, killed);
     }
@@ -106,7 +110,7 @@ pub fn judge(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> Tally {
 }
 
 fn tally_message(
-    tally: &mut Tally,
+    tally: &mut DeliverySummary,
     id: u64,
     attempts: &[Attempt],
     copies: &[ReceivedMessage],
@@ -168,15 +172,15 @@ fn verify_copy(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
             .get(range.start..range.end.min(copy.prefix.len()));
         String::from_utf8_lossy(part.unwrap_or_default())
     };
-    if copy.rest != (sent.len(), Digest::compute(sent)) {
+    if copy.rest_len_and_digest != (sent.len(), Digest::compute(sent)) {
         return Err(format!(
             "{} octets after its trace field for {} sent, or others: {}",
-            copy.rest.0,
+            copy.rest_len_and_digest.0,
             sent.len(),
             part(0..800)
         ));
     }
-    let trace = part(copy.trace.clone());
+    let trace = part(copy.received_field.clone());
     let lines: Vec<&str> = trace.split_inclusive("\r\n").collect();
     let folded = |line: &str| line.starts_with([' ', '\t']) && line.ends_with("\r\n");
     let is_trace = lines

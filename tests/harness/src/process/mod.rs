@@ -7,7 +7,7 @@
 //! client.rs   sends messages with an id each, again until 250, and writes down what came of every attempt
 //! sink.rs     the next hop: keeps what it accepts, octet for octet
 //! judge.rs    compares the two: lost, damaged, delivered more than once and why
-//! cut.rs      cuts a queue node off from the others
+//! partition.rs      cuts a queue node off from the others
 //! disk.rs     a small file system in a file
 //! records.rs  what stands where in a segment of the log
 //! damage.rs   a queue node whose disk is damaged: what its start comes to, what it mends
@@ -17,19 +17,19 @@
 
 pub mod client;
 pub mod cluster;
-pub mod cut;
 pub mod damage;
 pub mod disk;
 pub mod judge;
 pub mod net;
 pub mod node;
+pub mod partition;
 pub mod records;
 pub mod sink;
 
-pub use client::{Client, Ledger, Load};
+pub use client::{AttemptLog, Client, Load};
 pub use cluster::{Cluster, Spec};
-pub use cut::Partition;
-pub use judge::judge;
+pub use judge::check_delivery;
+pub use partition::Partition;
 pub use sink::{Sink, Verdict, VerdictFn};
 
 /// Returns `full` if `SIZE=full` is set. Otherwise returns `small`, which fits CI's time budget.

@@ -119,15 +119,15 @@ impl Process {
     }
 
     /// Waits for the process to exit.
-    pub async fn end(&mut self, within: Duration) -> Result<ExitStatus> {
-        let until = Instant::now() + within;
+    pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        let until = Instant::now() + timeout;
         loop {
             if let Some(status) = self.ended()? {
                 return Ok(status);
             }
             ensure!(
                 Instant::now() < until,
-                "{} did not end in {within:?}",
+                "{} did not end in {timeout:?}",
                 self.name
             );
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,7 +196,8 @@ fn build() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("POSTROAD_BIN") {
         return Ok(path.into());
     }
-    // target/PROFILE/deps/this-test, or target/PROFILE/this-program
+    // The running executable is `target/PROFILE/deps/TEST` or `target/PROFILE/PROGRAM`. Find the
+    // `PROFILE` directory.
     let own = std::env::current_exe()?;
     let profile = own
         .ancestors()

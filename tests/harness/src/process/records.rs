@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 /// Size of a record header in bytes. The payload follows.
 pub const HEADER_BYTES: usize = 48;
 
-/// A record of a segment.
+/// The location and header fields of one record in a write-ahead log segment.
 #[derive(Clone, Debug)]
 pub struct Record {
     /// The segment's file.
@@ -25,7 +25,7 @@ pub struct Record {
     /// File offset of the record header.
     pub offset: usize,
     /// Payload length in bytes.
-    pub payload: usize,
+    pub payload_len: usize,
 }
 
 impl Record {
@@ -36,12 +36,12 @@ impl Record {
 
     /// Returns a file offset inside the message body, which must have at least 100 bytes.
     pub fn body_offset(&self) -> usize {
-        self.offset + HEADER_BYTES + self.payload - 100
+        self.offset + HEADER_BYTES + self.payload_len - 100
     }
 
     /// Returns whether the segment was written by the garbage collector, and so is not part of the
     /// Raft log.
-    pub fn is_collected(&self) -> bool {
+    pub fn is_in_gc_segment(&self) -> bool {
         self.file.extension().is_none_or(|of| of != "g0")
     }
 }
@@ -79,7 +79,7 @@ fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let segment = number(16)?;
-    let mut at = BLOCK;
+    let mut at = BLOCK_BYTES;
     while data.len() >= at + HEADER_BYTES {
         let (kind, version) = (data[at + 4], data[at + 6]);
         if version != 1 || number(at + 8)? != segment {
@@ -97,11 +97,11 @@ fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
             group: number(at + 12)?,
             index: u64::from(number(at + 20)?),
             offset: at,
-            payload,
+            payload_len: payload,
         });
         at += HEADER_BYTES + payload;
         if kind == 9 {
-            at = at.next_multiple_of(BLOCK);
+            at = at.next_multiple_of(BLOCK_BYTES);
         }
     }
     Ok(())

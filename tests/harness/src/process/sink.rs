@@ -28,19 +28,19 @@ pub struct ReceivedMessage {
     pub to: Vec<String>,
     /// The start of the content, with dot-stuffing removed.
     pub prefix: Vec<u8>,
-    /// Byte range of the first header field, or of the second if the first is
-    /// `Authentication-Results`.
-    pub trace: Range<usize>,
-    /// Length and digest of the content after the `trace` field.
-    pub rest: (usize, Digest),
+    /// Byte range of the `Received` field that the relay added: the first header field, or the
+    /// second if the first is `Authentication-Results`.
+    pub received_field: Range<usize>,
+    /// Length and digest of the content after the `received_field` field.
+    pub rest_len_and_digest: (usize, Digest),
 }
 
 /// The reply to a final dot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// 250.
+    /// Accept the message with 250.
     Accept,
-    /// 451.
+    /// Defer the message with 451.
     Defer,
 }
 
@@ -57,9 +57,9 @@ struct SinkLog {
 
 struct Shared {
     log: Mutex<SinkLog>,
-    judge: VerdictFn,
+    verdict_fn: VerdictFn,
     pause: Duration,
-    stall: Option<String>,
+    stalled_ehlo_name: Option<String>,
 }
 
 impl Shared {
@@ -79,29 +79,29 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Accepts everything.
+    /// Starts a fake next hop on loopback that accepts every message.
     pub async fn start() -> Result<Sink> {
-        Sink::with(Box::new(|_| Verdict::Accept), Duration::ZERO).await
+        Sink::start_with_verdicts(Box::new(|_| Verdict::Accept), Duration::ZERO).await
     }
 
     /// Starts a sink that replies to each final dot after `pause`, as `judge` decides.
-    pub async fn with(judge: VerdictFn, pause: Duration) -> Result<Sink> {
+    pub async fn start_with_verdicts(judge: VerdictFn, pause: Duration) -> Result<Sink> {
         Sink::listen(LOOPBACK, judge, pause, None).await
     }
 
     /// Starts a sink on a local address that accepts everything.
-    pub async fn at(address: IpAddr) -> Result<Sink> {
+    pub async fn start_at(address: IpAddr) -> Result<Sink> {
         Sink::listen(address, Box::new(|_| Verdict::Accept), Duration::ZERO, None).await
     }
 
     /// Starts a sink on a local address that replies as `judge` decides.
-    pub async fn judging_at(address: IpAddr, judge: VerdictFn) -> Result<Sink> {
+    pub async fn start_with_verdicts_at(address: IpAddr, judge: VerdictFn) -> Result<Sink> {
         Sink::listen(address, judge, Duration::ZERO, None).await
     }
 
     /// Starts a sink that accepts everything, but never replies to DATA from the client with EHLO
     /// name `host`.
-    pub async fn stalling(host: &str) -> Result<Sink> {
+    pub async fn start_stalling(host: &str) -> Result<Sink> {
         let accept = Box::new(|_| Verdict::Accept);
         Sink::listen(LOOPBACK, accept, Duration::ZERO, Some(host.to_owned())).await
     }
@@ -119,15 +119,15 @@ impl Sink {
         let port = listener.local_addr()?.port();
         let shared = Arc::new(Shared {
             log: Mutex::default(),
-            judge,
+            verdict_fn: judge,
             pause,
-            stall,
+            stalled_ehlo_name: stall,
         });
         let of = shared.clone();
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared = of.clone();
-                // After a connection error, the client still owns the message.
+                // Ignore connection errors: the client got no 250, so it will retry the message.
                 tokio::spawn(async move { serve_connection(stream, &shared).await.ok() });
             }
         });
@@ -139,7 +139,7 @@ impl Sink {
         self.shared.lock().copies.clone()
     }
 
-    /// When a message was first accepted.
+    /// Returns when message `id` was first accepted.
     pub fn first_accepted_at(&self, id: u64) -> Option<Instant> {
         let log = self.shared.lock();
         log.copies.get(&id).and_then(|c| c.first()).map(|c| c.at)
@@ -151,7 +151,7 @@ impl Sink {
         log.deferred.get(&id).cloned().unwrap_or_default()
     }
 
-    /// How many different messages were accepted.
+    /// Returns the number of distinct messages accepted.
     pub fn count(&self) -> usize {
         self.shared.lock().copies.len()
     }
@@ -178,7 +178,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::with_capacity(64 << 10, read);
     write.write_all(b"220 sink.test ESMTP\r\n").await?;
-    let (mut by, mut to, mut line) = (String::new(), Vec::new(), Vec::new());
+    let (mut ehlo_name, mut to, mut line) = (String::new(), Vec::new(), Vec::new());
     loop {
         line.clear();
         if read.read_until(b'\n', &mut line).await? == 0 {
@@ -188,7 +188,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
         let verb = text.get(..4).unwrap_or_default().to_ascii_uppercase();
         let reply = match verb.as_str() {
             "EHLO" => {
-                by = text.get(5..).unwrap_or_default().to_owned();
+                ehlo_name = text.get(5..).unwrap_or_default().to_owned();
                 "250-sink.test\r\n250-PIPELINING\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE 104857600\r\n"
             }
             "MAIL" | "RSET" => {
@@ -199,7 +199,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
                 to.push(text);
                 "250 2.1.5 ok\r\n"
             }
-            "DATA" if shared.stall.as_ref() == Some(&by) => {
+            "DATA" if shared.stalled_ehlo_name.as_ref() == Some(&ehlo_name) => {
                 shared.lock().stalled += 1;
                 // Wait until the client disconnects.
                 while read.read_until(b'\n', &mut line).await? > 0 {}
@@ -207,8 +207,8 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
             }
             "DATA" => {
                 write.write_all(b"354 go on\r\n").await?;
-                let bytes = content(&mut read).await?;
-                record_message(shared, &by, std::mem::take(&mut to), bytes).await
+                let bytes = read_content(&mut read).await?;
+                record_message(shared, &ehlo_name, std::mem::take(&mut to), bytes).await
             }
             "QUIT" => {
                 write.write_all(b"221 2.0.0 bye\r\n").await?;
@@ -220,7 +220,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
     }
 }
 
-async fn content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result<Vec<u8>> {
+async fn read_content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result<Vec<u8>> {
     let mut all = Vec::new();
     loop {
         let begin = all.len();
@@ -240,11 +240,11 @@ async fn content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result
 
 async fn record_message(
     shared: &Shared,
-    by: &str,
+    ehlo_name: &str,
     to: Vec<String>,
     bytes: Vec<u8>,
 ) -> &'static str {
-    let Some(id) = id_of(&bytes) else {
+    let Some(id) = parse_message_id(&bytes) else {
         let text = String::from_utf8_lossy(bytes.get(..2000).unwrap_or(&bytes)).into_owned();
         shared.lock().unidentified.push(text);
         return "250 2.0.0 strange\r\n";
@@ -256,7 +256,7 @@ async fn record_message(
     let trace = results..results + first_field_len(&bytes[results..]);
     let rest = bytes.get(trace.end..).unwrap_or_default();
     let rest = (rest.len(), Digest::compute(rest));
-    let verdict = (shared.judge)(id);
+    let verdict = (shared.verdict_fn)(id);
     tokio::time::sleep(shared.pause).await;
     let mut log = shared.lock();
     let at = Instant::now();
@@ -266,11 +266,11 @@ async fn record_message(
     }
     let copy = ReceivedMessage {
         at,
-        ehlo_name: by.to_owned(),
+        ehlo_name: ehlo_name.to_owned(),
         to,
         prefix: bytes[..bytes.len().min(PREFIX_BYTES_MAX)].to_vec(),
-        trace,
-        rest,
+        received_field: trace,
+        rest_len_and_digest: rest,
     };
     log.copies.entry(id).or_default().push(copy);
     "250 2.0.0 taken\r\n"
@@ -284,8 +284,8 @@ fn first_field_len(bytes: &[u8]) -> usize {
     first + folded.map(<[u8]>::len).sum::<usize>()
 }
 
-/// The number in the X-Id field.
-fn id_of(bytes: &[u8]) -> Option<u64> {
+/// Parses the message ID from the `X-Id` header field.
+fn parse_message_id(bytes: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"\nX-Id: ";
     let header = bytes.get(..bytes.len().min(4096))?;
     let at = header.windows(FIELD.len()).position(|w| w == FIELD)?;

@@ -22,7 +22,7 @@ use session::{Action, Session};
 /// Read timeout for client connections.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How the provider behaves.
+/// The settings that control how the fake OAuth 2.0 mail provider responds.
 #[derive(Clone, Debug)]
 pub struct Rules {
     /// The accepted client secret, for any client ID.
@@ -32,10 +32,10 @@ pub struct Rules {
     /// Whether the token endpoint works. If `false`, it responds with 503.
     pub issues_tokens: bool,
     /// Token lifetime.
-    pub token_life: Duration,
+    pub token_lifetime: Duration,
     /// The application has the permission `SMTP.SendAsApp`, with an administrator's consent.
     pub consent: bool,
-    /// How many more recipients the mailbox may have today.
+    /// Number of recipients left in the mailbox's daily sending quota.
     pub recipients_left: usize,
 }
 
@@ -45,7 +45,7 @@ impl Default for Rules {
             client_secret: "example-secret".into(),
             mailbox: "relay@example.com".into(),
             issues_tokens: true,
-            token_life: Duration::from_secs(3599),
+            token_lifetime: Duration::from_secs(3599),
             consent: true,
             recipients_left: 10_000,
         }
@@ -55,11 +55,11 @@ impl Default for Rules {
 /// A message that the provider accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The mailbox that was logged in to.
+    /// The mailbox that the client authenticated as.
     pub mailbox: String,
-    /// MAIL FROM.
+    /// The envelope sender (MAIL FROM).
     pub from: String,
-    /// RCPT TO.
+    /// The envelope recipients (RCPT TO).
     pub to: Vec<String>,
     /// The content, with LF line endings.
     pub content: String,
@@ -68,7 +68,7 @@ pub struct Message {
 /// A running fake provider.
 #[derive(Debug)]
 pub struct Provider {
-    /// Its certificate (PEM), for `localhost` and 127.0.0.1.
+    /// The provider's self-signed certificate (PEM), valid for `localhost` and 127.0.0.1.
     pub certificate: String,
     /// Address of the submission server, which requires STARTTLS.
     pub smtp: SocketAddr,
@@ -130,9 +130,9 @@ impl SharedState {
         self.rules.lock()
     }
 
-    fn issue(&self) -> String {
+    fn issue_token(&self) -> String {
         let token = format!("token-{:032x}", rand::random::<u128>());
-        let end = Instant::now() + self.rules().token_life;
+        let end = Instant::now() + self.rules().token_lifetime;
         let mut issued = self.issued.lock();
         issued.insert(token.clone(), end);
         token
@@ -143,13 +143,17 @@ impl SharedState {
         issued.get(token).is_some_and(|end| Instant::now() < *end)
     }
 
-    fn secure(&self, socket: TcpStream) -> io::Result<StreamOwned<ServerConnection, TcpStream>> {
+    fn accept_tls(
+        &self,
+        socket: TcpStream,
+    ) -> io::Result<StreamOwned<ServerConnection, TcpStream>> {
         let connection = ServerConnection::new(Arc::clone(&self.tls)).map_err(io::Error::other)?;
         Ok(StreamOwned::new(connection, socket))
     }
 }
 
-/// Serves each connection in a thread of its own.
+/// Listens on `address` and runs `serve` in a new thread for each connection. Returns the bound
+/// address.
 fn listen(
     address: &str,
     shared: &Arc<SharedState>,
@@ -174,7 +178,7 @@ fn listen(
 }
 
 fn serve_token_request(socket: TcpStream, shared: &SharedState) -> io::Result<()> {
-    let mut stream = BufReader::new(shared.secure(socket)?);
+    let mut stream = BufReader::new(shared.accept_tls(socket)?);
     let answer = tokens::answer(&mut stream, shared)?;
     stream.get_mut().write_all(answer.as_bytes())?;
     stream.get_mut().conn.send_close_notify();
@@ -185,7 +189,7 @@ fn serve_smtp(mut socket: TcpStream, shared: &SharedState) -> io::Result<()> {
     let mut session = Session::new();
     socket.write_all(b"220 provider.example ESMTP ready\r\n")?;
     if run_dialogue(&mut socket, &mut session, shared)? {
-        run_dialogue(&mut shared.secure(socket)?, &mut session, shared)?;
+        run_dialogue(&mut shared.accept_tls(socket)?, &mut session, shared)?;
     }
     Ok(())
 }
@@ -199,7 +203,7 @@ fn run_dialogue(
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     while stream.read_line(&mut line)? > 0 {
-        let next = session.line(line.trim_end_matches(['\r', '\n']), shared);
+        let next = session.handle_line(line.trim_end_matches(['\r', '\n']), shared);
         line.clear();
         let (reply, goes_on) = match next {
             Action::ReadLine => continue,

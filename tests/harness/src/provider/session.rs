@@ -18,7 +18,7 @@ pub(super) enum Action {
     End,
 }
 
-/// One connection.
+/// The state of one SMTP connection to the fake provider.
 #[derive(Debug)]
 pub(super) struct Session {
     secured: bool,
@@ -32,7 +32,7 @@ pub(super) struct Session {
 #[derive(Debug)]
 enum SessionState {
     Commands,
-    /// The token comes next.
+    /// Waiting for the client's XOAUTH2 response, after a 334 reply.
     Login,
     Content(String),
 }
@@ -48,7 +48,7 @@ impl Session {
         }
     }
 
-    pub(super) fn line(&mut self, line: &str, shared: &SharedState) -> Action {
+    pub(super) fn handle_line(&mut self, line: &str, shared: &SharedState) -> Action {
         match &mut self.state {
             SessionState::Commands => self.command(line, shared),
             SessionState::Login => {
@@ -121,14 +121,15 @@ impl Session {
         }
     }
 
-    /// Rechecks the token, which may expire during a session.
+    /// Returns whether the client has authenticated and its token is still valid. A token may
+    /// expire during a session.
     fn is_logged_in(&self, shared: &SharedState) -> bool {
         self.login
             .as_ref()
             .is_some_and(|(token, _)| shared.is_token_valid(token))
     }
 
-    /// `user=MAILBOX^Aauth=Bearer TOKEN^A^A`, in base64.
+    /// Handles an XOAUTH2 response, which is `user=MAILBOX^Aauth=Bearer TOKEN^A^A` in base64.
     fn log_in(&mut self, response: &str, shared: &SharedState) -> Action {
         let text = BASE64_STANDARD.decode(response).unwrap_or_default();
         let text = String::from_utf8(text).unwrap_or_default();

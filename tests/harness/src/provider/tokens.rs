@@ -1,5 +1,5 @@
-//! The token endpoint of the provider: OAuth 2.0 client credentials (RFC 6749 section 4.4), one
-//! request a connection.
+//! The fake provider's token endpoint: OAuth 2.0 client credentials (RFC 6749 section 4.4), with
+//! one request per connection.
 
 use std::io::{self, BufRead, Read};
 
@@ -29,7 +29,7 @@ pub(super) fn answer(stream: &mut impl BufRead, shared: &SharedState) -> io::Res
     stream.take(length).read_to_string(&mut body)?;
     Ok(match authorize(&body, shared) {
         Ok(token) => {
-            let life = shared.rules().token_life.as_secs();
+            let life = shared.rules().token_lifetime.as_secs();
             let answer = json!({"token_type": "Bearer", "expires_in": life, "access_token": token});
             response("200 OK", &answer.to_string())
         }
@@ -45,19 +45,19 @@ fn authorize(body: &str, shared: &SharedState) -> Result<String, String> {
     if !shared.rules().issues_tokens {
         return Err(response("503 Service Unavailable", ""));
     }
-    if field(body, "grant_type").as_deref() != Some("client_credentials") {
+    if form_field(body, "grant_type").as_deref() != Some("client_credentials") {
         let text = "AADSTS70003: The app requested an unsupported grant type.";
         return refused("400 Bad Request", "unsupported_grant_type", text);
     }
-    if !field(body, "scope").is_some_and(|scope| scope.ends_with("/.default")) {
+    if !form_field(body, "scope").is_some_and(|scope| scope.ends_with("/.default")) {
         let text = "AADSTS70011: The provided value for the input parameter 'scope' is not valid.";
         return refused("400 Bad Request", "invalid_scope", text);
     }
-    if field(body, "client_secret") != Some(shared.rules().client_secret.clone()) {
+    if form_field(body, "client_secret") != Some(shared.rules().client_secret.clone()) {
         let text = "AADSTS7000215: Invalid client secret provided.";
         return refused("401 Unauthorized", "invalid_client", text);
     }
-    Ok(shared.issue())
+    Ok(shared.issue_token())
 }
 
 fn response(status: &str, body: &str) -> String {
@@ -67,8 +67,8 @@ fn response(status: &str, body: &str) -> String {
     )
 }
 
-/// A field of a form (`application/x-www-form-urlencoded`).
-fn field(body: &str, name: &str) -> Option<String> {
+/// Returns the decoded value of field `name` in an `application/x-www-form-urlencoded` body.
+fn form_field(body: &str, name: &str) -> Option<String> {
     let pairs = body.split('&').filter_map(|pair| pair.split_once('='));
     let (_, value) = pairs.into_iter().find(|(key, _)| *key == name)?;
     let mut text = Vec::new();
@@ -93,9 +93,12 @@ mod tests {
     #[test]
     fn a_form_is_decoded() {
         let body = "grant_type=client_credentials&client_secret=a%2Bb+c%3D&scope=https%3A%2F%2Fx%2F.default";
-        assert_eq!(field(body, "client_secret").as_deref(), Some("a+b c="));
-        assert_eq!(field(body, "scope").as_deref(), Some("https://x/.default"));
-        assert_eq!(field(body, "secret"), None);
-        assert_eq!(field("scope=%4", "scope"), None);
+        assert_eq!(form_field(body, "client_secret").as_deref(), Some("a+b c="));
+        assert_eq!(
+            form_field(body, "scope").as_deref(),
+            Some("https://x/.default")
+        );
+        assert_eq!(form_field(body, "secret"), None);
+        assert_eq!(form_field("scope=%4", "scope"), None);
     }
 }

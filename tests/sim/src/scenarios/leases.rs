@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use lease::outcomes::{Admission, admit, release};
+use lease::outcomes::{Admission, admit, release_request};
 use lease::transaction::{NextStep, TransactionEnd, next_step};
 use lease::{
     Effect, FENCE_TIMEOUT, HandoutOutcome, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases,
@@ -12,7 +12,7 @@ use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 
-use crate::delivery::Delivery;
+use crate::delivery::DeliveryNode;
 
 const SESSION: u64 = 5;
 
@@ -24,8 +24,9 @@ fn handout(token: u64) -> v1::Handout {
     }
 }
 
-/// A node that is sending one item, under token 10.
-fn sending(now: Instant) -> (LeasedItems, ItemId) {
+/// Returns the lease state of a delivery node that is sending one item under lease token 10, and
+/// that item's ID.
+fn leased_items_sending_one(now: Instant) -> (LeasedItems, ItemId) {
     let wire = leader::item_ref(queue::ItemId {
         message: message::Ulid::from_parts(1, 1),
         number: 0,
@@ -41,11 +42,12 @@ fn sending(now: Instant) -> (LeasedItems, ItemId) {
     (leased, item)
 }
 
-/// A slow keepalive response does not postpone the node's self-fencing deadline.
+/// Checks that a slow keepalive response does not postpone the deadline after which a delivery node
+/// stops sending (self-fencing).
 pub fn a_keepalive_counts_from_when_it_was_sent() {
     let mut leases = Leases::new(KEEPALIVE_INTERVAL, 10);
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
-    leases.topology(&[(0, Some("queue".into()))], 1);
+    leases.set_topology(&[(0, Some("queue".into()))], 1);
     let link = leases.link_up("queue", &mut leased);
     let start = Instant::now();
     let sent = start + KEEPALIVE_INTERVAL;
@@ -85,7 +87,7 @@ pub fn a_keepalive_counts_from_when_it_was_sent() {
 /// An item whose lease is revoked during DATA gets no final dot.
 pub fn a_revoked_item_gets_no_final_dot() {
     let now = Instant::now();
-    let (mut leased, item) = sending(now);
+    let (mut leased, item) = leased_items_sending_one(now);
     leased.revoke(item);
     assert_eq!(
         leased.pass_dot(item, now),
@@ -94,23 +96,24 @@ pub fn a_revoked_item_gets_no_final_dot() {
     );
 }
 
-/// A new lease grant may arrive before the response to a deferral. That response must not end the
-/// new attempt.
-pub fn a_late_answer_leaves_the_next_attempt_alone() {
-    let (mut leased, item) = sending(Instant::now());
+/// Checks that a late response to a deferral does not end the item's next attempt, whose lease
+/// grant may have arrived first.
+pub fn late_settle_response_does_not_end_next_attempt() {
+    let (mut leased, item) = leased_items_sending_one(Instant::now());
     leased.begin_settle(item, false);
     assert_eq!(
         leased.accept_handout(item, 0, 1, &handout(11)),
         HandoutOutcome::New
     );
     assert_eq!(
-        leased.settled(item, 10),
+        leased.handle_settle_ack(item, 10),
         SettleAck::Stale,
         "the answer counts for the next attempt"
     );
 }
 
-/// A node that is fenced between two transactions of an item settles the first one's success.
+/// Checks that a node that must stop sending (is fenced) between two transactions of an item still
+/// reports the first transaction's success.
 pub fn a_partly_delivered_item_is_settled() {
     let fenced = TransactionEnd::Stopped(StopReason::Fenced);
     assert_eq!(
@@ -129,8 +132,8 @@ pub fn a_partly_delivered_item_is_settled() {
 }
 
 /// A node that is shutting down releases newly leased items without attempting them.
-pub fn a_leaving_node_hands_new_items_back() {
-    let mut node = Delivery::new(1000, 1);
+pub fn stopping_node_releases_new_items() {
+    let mut node = DeliveryNode::new(1000, 1);
     let item = ItemId {
         message: message::Ulid::from_parts(1, 1),
         number: 0,
@@ -142,7 +145,7 @@ pub fn a_leaving_node_hands_new_items_back() {
     assert_eq!(admit(&mut node, item, false), Admission::Admitted);
     assert_eq!(
         admit(&mut node, item, true),
-        Admission::Released(Some(release(0, item, (10, SESSION)))),
+        Admission::Released(Some(release_request(0, item, (10, SESSION)))),
         "a leaving node starts an attempt"
     );
     assert!(node.leased.get(item).is_none());

@@ -2,16 +2,16 @@
 //! machines and panics if its rule is broken. `tests/sim/tests/scenarios.rs` runs them as tests,
 //! and `mutants` runs them with injected bugs.
 
-mod facts;
 mod leases;
+mod metadata;
 mod outage;
 mod records;
 mod reports;
 mod shard;
 mod versions;
 
-pub use facts::*;
 pub use leases::*;
+pub use metadata::*;
 pub use outage::*;
 pub use records::*;
 pub use reports::*;

@@ -8,30 +8,31 @@ use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
-use queue::{LeaseSessionId, LeaseToken, MessageFacts, RecipientResult, Rows, SettleItem};
+use queue::{LeaseSessionId, LeaseToken, MessageEnvelope, RecipientResult, Rows, SettleItem};
 
 use super::shard::{Shard, message, reply};
 
-/// Six messages for each pair of tenant and destination.
+/// Number of messages: six for each pair of tenant and destination.
 const MESSAGES: usize = 48;
 const TENANTS: [&str; 2] = ["shop", "bank"];
 const DESTINATIONS: usize = 4;
-/// Destinations whose lanes (per-tenant queues) the node suspends. Connections to the others fail.
-const PARKED: [&str; 2] = ["d2.example", "d3.example"];
+/// Destinations whose per-tenant queues (lanes) the delivery node suspends during the outage.
+/// Connections to the remaining destinations fail.
+const SUSPENDED_DESTINATIONS: [&str; 2] = ["d2.example", "d3.example"];
 const OUTAGE_SECONDS: u32 = 65 * 60;
 /// Delay before a delay notification. It falls mid-outage, so items are also leased and deferred
 /// afterwards.
 const NOTICE_MS: u64 = 30 * 60 * 1000;
-/// How long a delivery node suspends a lane.
-const PARKED_SECONDS: u32 = 600;
+/// How long a delivery node suspends a tenant's queue for a destination, in seconds.
+const SUSPEND_SECONDS: u32 = 600;
 /// Backoff from a destination after a failed connection.
 const BACKOFF_SECONDS: u32 = 120;
 /// Deadline for delivery after the outage: the maximum backoff for an unreachable host, plus
 /// jitter.
 const RECOVERY_SECONDS: u32 = 67 * 60;
 
-/// A message with a sender of its own, to two recipients at one destination.
-fn mail_of(number: usize) -> MessageFacts {
+/// Returns test message `number`, which has a unique sender and two recipients at one destination.
+fn outage_message(number: usize) -> MessageEnvelope {
     let mut facts = message(DESTINATIONS, 2);
     facts.items = vec![facts.items.swap_remove(number % DESTINATIONS)];
     // The lowest byte of an ID selects its shard.
@@ -41,19 +42,20 @@ fn mail_of(number: usize) -> MessageFacts {
     facts
 }
 
-/// A shard, and what its delivery node has done.
-struct World {
+/// The outage scenario's shard, and a record of what its delivery node has done.
+struct OutageScenario {
     shard: Shard,
     requests: u64,
     /// Return path and recipient of every delivery, including delay notifications.
     delivered: Vec<(String, String)>,
-    /// Per return path, how often the message was released because its lane was suspended.
+    /// Per return path, how often the message was returned to the queue because its tenant's queue
+    /// for the destination was suspended.
     parked: BTreeMap<String, u32>,
     /// Per return path, how often the message was deferred after its delay notification.
     deferred_after_notice: BTreeMap<String, u32>,
 }
 
-impl World {
+impl OutageScenario {
     /// Advances one second, in which the node handles every leased item.
     fn advance_one_second(&mut self, provider_down: bool) {
         for (_, outgoing) in std::mem::take(&mut self.shard.out.events) {
@@ -74,13 +76,13 @@ impl World {
                 self.delivered.push((sender.clone(), address));
             }
             self.settle(handout, Some(reply(250)));
-        } else if PARKED.contains(&message.destination.as_str()) {
+        } else if SUSPENDED_DESTINATIONS.contains(&message.destination.as_str()) {
             let lane = v1::LaneRef {
                 shard: 0,
                 tenant: message.tenant.clone(),
                 class: message.class.clone(),
             };
-            self.send_busy_hint(&message.destination, Some(lane), PARKED_SECONDS);
+            self.send_busy_hint(&message.destination, Some(lane), SUSPEND_SECONDS);
             self.settle(handout, None);
             *self.parked.entry(sender).or_default() += 1;
         } else {
@@ -105,12 +107,12 @@ impl World {
             reason: "the provider is away".into(),
             lane,
         });
-        self.shard.call(|leader, cx| {
-            let RouteAction::Hint(sessions, hint) = cx.streams.route(1, busy) else {
+        self.shard.with_leader(|leader, cx| {
+            let RouteAction::FlowControlHint(sessions, hint) = cx.streams.route(1, busy) else {
                 panic!("it is no hint");
             };
             for (_, session) in sessions {
-                leader.hint(session, &hint, cx.now);
+                leader.apply_hint(session, &hint, cx.now);
             }
         });
     }
@@ -131,31 +133,31 @@ impl World {
             session: LeaseSessionId(handout.session),
             release: result.is_none(),
             results: handout.recipients.iter().filter_map(of).collect(),
-            retry: None,
+            retry_at: None,
             give_up: false,
             reports: Vec::new(),
         };
         let size = handout.message.as_ref().map_or(0, |message| message.size);
         self.requests += 1;
         let request = self.requests;
-        self.shard.call(|leader, cx| {
+        self.shard.with_leader(|leader, cx| {
             leader.decide_settle(settle, request, cx);
             cx.streams.refund(1, size);
         });
     }
 }
 
-/// Mail that is deferred or parked for more than an hour is delivered once, and each sender gets
-/// one delay notice.
-pub fn an_outage_loses_nothing_and_is_told_once() {
+/// Checks that mail that is deferred or suspended for more than an hour is delivered exactly once,
+/// and that each sender gets one delay notification.
+pub fn outage_loses_no_mail_and_sends_one_delay_notification() {
     let mut shard = Shard::new(NEWEST, NEWEST);
-    let retry = queue::retry::Policy {
+    let retry = queue::retry::RetryPolicy {
         notice_ms: Some(NOTICE_MS),
         ..Default::default()
     };
-    shard.call(|leader, _| leader.set_retry(retry));
+    shard.with_leader(|leader, _| leader.set_retry(retry));
     let (mut notices, mut mail) = (Vec::new(), Vec::new());
-    for facts in (0..MESSAGES).map(mail_of) {
+    for facts in (0..MESSAGES).map(outage_message) {
         let sender = facts.return_path.to_string();
         notices.push((String::new(), sender.clone()));
         for recipient in &facts.items[0].recipients {
@@ -163,7 +165,7 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
         }
         shard.append(facts);
     }
-    let mut world = World {
+    let mut world = OutageScenario {
         shard,
         requests: 0,
         delivered: Vec::new(),
@@ -179,7 +181,7 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
     assert_eq!(world.delivered, notices, "one notice for each message");
     assert_eq!(world.deferred_after_notice.len(), MESSAGES / 2);
     let parked: Vec<u32> = world.parked.values().copied().collect();
-    let rounds = OUTAGE_SECONDS.div_ceil(PARKED_SECONDS);
+    let rounds = OUTAGE_SECONDS.div_ceil(SUSPEND_SECONDS);
     assert_eq!(
         parked,
         [rounds; MESSAGES / 2],
@@ -196,7 +198,7 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
     world.delivered.sort();
     assert_eq!(world.delivered, mail, "each recipient has it once");
     assert_eq!(world.shard.dsn_recipient_counts(), [2; MESSAGES]);
-    for sent in &world.shard.sent {
+    for sent in &world.shard.queued_dsns {
         assert!(sent.text.contains("Action: delayed"), "{}", sent.text);
     }
 }

@@ -29,7 +29,7 @@ fn write(shard: &mut Shard, write: RecordWrite, disk_full: bool) -> WriteRecords
         writes: vec![write],
         events: Vec::new(),
     };
-    shard.call(|leader, cx| leader.write_records(batch, 1, disk_full, cx));
+    shard.with_leader(|leader, cx| leader.write_records(batch, 1, disk_full, cx));
     shard.advance(0);
     match shard.out.answers.pop() {
         Some((_, Answer::Records(response))) => response.outcome(),
@@ -37,7 +37,7 @@ fn write(shard: &mut Shard, write: RecordWrite, disk_full: bool) -> WriteRecords
     }
 }
 
-/// Records are refused until version 5 is in force.
+/// Checks that record writes are rejected until state machine version 5 is active.
 pub fn records_wait_for_their_version() {
     for (in_force, outcome) in [(RECORDS - 1, OldFormat), (RECORDS, Applied)] {
         let mut shard = Shard::new(in_force, NEWEST);
@@ -57,7 +57,7 @@ pub fn a_full_disk_refuses_only_new_records() {
     assert_eq!(outcomes, [Full, Applied, Applied], "on a full disk");
 }
 
-/// At its limit a shard takes a new record only after another one is deleted.
+/// Checks that a shard at its record limit accepts a new record only after another one is deleted.
 pub fn a_shard_holds_a_limited_number_of_records() {
     let mut shard = Shard::new(NEWEST, NEWEST);
     let mut state = shard.rows.shard();
@@ -72,7 +72,7 @@ pub fn a_shard_holds_a_limited_number_of_records() {
     );
 }
 
-/// An idle shard removes each record at the time that its last write set.
+/// Checks that an idle shard removes each record at the expiry time set by the record's last write.
 pub fn records_expire_without_writes() {
     let mut shard = Shard::new(NEWEST, NEWEST);
     let start = shard.rows.shard().time;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use message::{MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
-use queue::{Command, MessageFacts, Owner, RecipientResult};
+use queue::{Command, MessageEnvelope, Owner, RecipientResult};
 
 use super::shard::{CONTENT, NOTICE_SECONDS, Shard, message, reply};
 
-fn with_ret(mut facts: MessageFacts, returned: ReturnContent) -> MessageFacts {
+fn with_ret(mut facts: MessageEnvelope, returned: ReturnContent) -> MessageEnvelope {
     facts.dsn = Some(Arc::new(MessageDsn {
         returned: Some(returned),
         envid: String::new(),
@@ -16,7 +16,7 @@ fn with_ret(mut facts: MessageFacts, returned: ReturnContent) -> MessageFacts {
 }
 
 /// Gives the first recipient NOTIFY=SUCCESS.
-fn with_notify_success(mut facts: MessageFacts) -> MessageFacts {
+fn with_notify_success(mut facts: MessageEnvelope) -> MessageEnvelope {
     let notify = Notify {
         success: true,
         ..Notify::default()
@@ -29,7 +29,8 @@ fn with_notify_success(mut facts: MessageFacts) -> MessageFacts {
     with_ret(facts, ReturnContent::Header)
 }
 
-/// A DSN has the owner of its first recipient with a principal, or else of its first recipient.
+/// Checks that a DSN belongs to the tenant and class of its first recipient that has an
+/// authenticated principal, or else of its first recipient.
 pub fn a_report_belongs_to_the_owner_of_its_recipients() {
     for (codes, expected) in [
         ([250, 250, 550], "relaying"),
@@ -50,26 +51,26 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
             shard.settle_item(number, &reply(code));
         }
         shard.advance(2);
-        assert_eq!(shard.sent.len(), 1, "{codes:?}");
-        let report = &shard.sent[0].facts;
+        assert_eq!(shard.queued_dsns.len(), 1, "{codes:?}");
+        let report = &shard.queued_dsns[0].facts;
         assert_eq!((&*report.tenant, &*report.class), (expected, expected));
     }
 }
 
-/// Only RET=FULL returns the content.
+/// Checks that a bounce includes the original message body only with RET=FULL.
 pub fn ret_full_returns_the_content() {
     for returned in [ReturnContent::Whole, ReturnContent::Header] {
         let mut shard = Shard::with_leased_message(with_ret(message(1, 1), returned));
         shard.settle_item(0, &reply(550));
         shard.advance(2);
-        let text = &shard.sent[0].text;
+        let text = &shard.queued_dsns[0].text;
         assert!(text.contains("Subject: figures"), "{text}");
         assert_eq!(text.contains(CONTENT), returned == ReturnContent::Whole);
     }
 }
 
 /// Recipients that do not fit in one bounce or delay notification go into the next.
-pub fn many_recipients_take_several_reports() {
+pub fn many_recipients_are_split_across_dsns() {
     for (code, named) in [(550, [250, 50]), (450, [200, 100])] {
         let mut shard = Shard::with_leased_message(message(3, 100));
         for number in 0..3 {
@@ -87,7 +88,7 @@ pub fn failures_are_gathered_for_thirty_seconds() {
     shard.advance(19);
     shard.settle_item(1, &reply(550));
     shard.advance(9);
-    assert!(shard.sent.is_empty(), "the report left early");
+    assert!(shard.queued_dsns.is_empty(), "the report left early");
     shard.advance(1);
     assert_eq!(
         shard.dsn_recipient_counts(),
@@ -97,17 +98,17 @@ pub fn failures_are_gathered_for_thirty_seconds() {
 }
 
 /// If two leaders each compose a bounce for a recipient, only the first entry takes effect.
-pub fn a_stale_report_changes_nothing() {
+pub fn stale_bounce_entry_is_ignored() {
     let mut shard = Shard::with_leased_message(message(2, 1));
     shard.settle_item(0, &reply(550));
     shard.advance(35);
-    let mut entry = shard.sent[0].entry.clone();
+    let mut entry = shard.queued_dsns[0].entry.clone();
     let second = Ulid::from_parts(entry.time.0, 2 << 8);
     if let Command::Report(command) = &mut entry.command {
         command.reports[0].facts.message = second;
     }
     shard.apply(&entry, None);
-    assert!(!shard.has(second), "the failure is reported twice");
+    assert!(!shard.has_message(second), "the failure is reported twice");
 }
 
 /// A success that arrives after its lease has ended cancels the pending bounce.
@@ -116,7 +117,7 @@ pub fn a_late_success_undoes_a_failure() {
     shard.settle_item(0, &reply(550));
     shard.settle_item(0, &reply(250));
     shard.advance(35);
-    assert!(shard.sent.is_empty(), "delivered mail is returned");
+    assert!(shard.queued_dsns.is_empty(), "delivered mail is returned");
 }
 
 /// NOTIFY=SUCCESS produces a DSN, unless the request was passed to the next hop.
@@ -130,7 +131,7 @@ pub fn a_success_is_reported_on_request() {
         shard.settle_item(0, &result);
         shard.advance(35);
         assert_eq!(shard.dsn_recipient_counts(), named, "reports of success");
-        for sent in &shard.sent {
+        for sent in &shard.queued_dsns {
             assert!(sent.text.contains("Action: relayed"));
         }
     }
@@ -148,6 +149,6 @@ pub fn late_items_share_one_notice() {
         [2],
         "one notice names two recipients"
     );
-    let text = &shard.sent[0].text;
+    let text = &shard.queued_dsns[0].text;
     assert!(text.contains("Action: delayed") && !text.contains("r0@d0.example"));
 }

@@ -1,4 +1,5 @@
-//! A shard's leader with one delivery node and no Raft: every proposal is applied at once.
+//! A test fixture with a shard leader and one delivery node, without Raft: every proposal is
+//! applied immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use leader::{
     AppendKind, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    Outgoing, Policy, ReportSettings, Streams,
+    LeaseStreams, Outgoing, Policy, ReportSettings,
 };
 use message::Ulid;
 use proto::v1;
@@ -15,8 +16,8 @@ use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
 use queue::{
-    Command, ItemFacts, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
-    MessageFacts, RecipientResult, Rows, SettleItem, Timestamp, Verdict,
+    Command, ItemEnvelope, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
+    MessageEnvelope, RecipientResult, Rows, SettleItem, Timestamp, Verdict,
 };
 
 use crate::rows::RowsWithLocations;
@@ -30,7 +31,7 @@ pub const CONTENT: &str = "The figures of the third quarter.\r\n";
 
 /// A DSN that was queued.
 pub struct QueuedDsn {
-    pub facts: MessageFacts,
+    pub facts: MessageEnvelope,
     pub text: String,
     /// The log entry that created the DSN.
     pub entry: LogEntry,
@@ -38,28 +39,29 @@ pub struct QueuedDsn {
 
 pub struct Shard {
     leader: Leader,
-    streams: Streams,
+    streams: LeaseStreams,
     bodies: BodyCache,
     start: Instant,
     seconds: u64,
     index: u64,
-    /// The first grant of each item of the message, and its number of recipients.
+    /// For each item of the test message: its ID, the session and token of its first lease, and its
+    /// number of recipients.
     grants: Vec<(ItemId, LeaseSessionId, LeaseToken, u32)>,
     pub rows: MemoryRows,
     pub out: LeaderOutput,
-    pub sent: Vec<QueuedDsn>,
+    pub queued_dsns: Vec<QueuedDsn>,
 }
 
 impl Shard {
-    /// Creates a shard at state machine version `in_force`, whose delivery node has requested a
-    /// lease session.
-    pub fn new(in_force: u32, node_version: u32) -> Shard {
+    /// Creates a shard at state machine version `active_version`, whose delivery node has requested
+    /// a lease session.
+    pub fn new(active_version: u32, node_version: u32) -> Shard {
         let (mut rows, start) = (MemoryRows::default(), Instant::now());
         rows.set_shard(queue::ShardState {
-            version: in_force,
+            version: active_version,
             ..Default::default()
         });
-        let retry = queue::retry::Policy {
+        let retry = queue::retry::RetryPolicy {
             notice_ms: Some(NOTICE_SECONDS * 1000),
             ..Default::default()
         };
@@ -79,7 +81,7 @@ impl Shard {
         let leader = Leader::elected(config, START_WALL_MS, &[], start);
         let mut shard = Shard {
             leader,
-            streams: Streams::default(),
+            streams: LeaseStreams::default(),
             bodies: BodyCache::new(1 << 20),
             start,
             seconds: 0,
@@ -87,7 +89,7 @@ impl Shard {
             grants: Vec::new(),
             rows,
             out: LeaderOutput::default(),
-            sent: Vec::new(),
+            queued_dsns: Vec::new(),
         };
         let hello = v1::LeaseHello {
             node: "delivery-1".into(),
@@ -101,19 +103,20 @@ impl Shard {
             bytes: 1 << 24,
             classes: Vec::new(),
         };
-        shard.streams.credit(1, &credit);
-        shard.call(|leader, cx| leader.begin(cx));
+        shard.streams.add_credit(1, &credit);
+        shard.with_leader(|leader, cx| leader.begin(cx));
         let open = Request::Open(v1::OpenSession {
             sequence: 1,
             ..Default::default()
         });
-        shard.call(|leader, cx| leader.lease_request(1, open, cx));
+        shard.with_leader(|leader, cx| leader.lease_request(1, open, cx));
         shard.advance(2);
         shard
     }
 
-    /// A shard under the newest version that has leased every item of this message.
-    pub fn with_leased_message(facts: MessageFacts) -> Shard {
+    /// Creates a shard at the newest state machine version, appends the message, and leases all of
+    /// its items.
+    pub fn with_leased_message(facts: MessageEnvelope) -> Shard {
         let mut shard = Shard::new(NEWEST, NEWEST);
         shard.append(facts);
         for (item, row) in shard.rows.items().range(None, 100) {
@@ -125,7 +128,7 @@ impl Shard {
         shard
     }
 
-    pub fn call(
+    pub fn with_leader(
         &mut self,
         work: impl FnOnce(&mut Leader, &mut LeaderContext<'_, RowsWithLocations<'_>>),
     ) {
@@ -148,7 +151,7 @@ impl Shard {
         self.index += 1;
         let index = self.index;
         let effects = queue::apply(&mut self.rows, index, entry);
-        self.call(|leader, cx| leader.applied((index, 1), ticket, &effects, cx));
+        self.with_leader(|leader, cx| leader.applied((index, 1), ticket, &effects, cx));
     }
 
     fn apply_proposals(&mut self) {
@@ -161,9 +164,12 @@ impl Shard {
                 continue;
             };
             for report in &command.reports {
-                assert!(self.has(report.facts.message), "the report is not queued");
+                assert!(
+                    self.has_message(report.facts.message),
+                    "the report is not queued"
+                );
                 let body = &proposal.data[report.offset as usize..][..report.facts.size as usize];
-                self.sent.push(QueuedDsn {
+                self.queued_dsns.push(QueuedDsn {
                     facts: report.facts.clone(),
                     text: String::from_utf8_lossy(body).into_owned(),
                     entry: entry.clone(),
@@ -182,30 +188,30 @@ impl Shard {
                     session: session.0,
                     sequence: self.seconds + 1,
                 });
-                self.call(|leader, cx| leader.lease_request(1, keepalive, cx));
+                self.with_leader(|leader, cx| leader.lease_request(1, keepalive, cx));
             }
             self.seconds += 1;
             let environment = Environment {
                 slept_ms: 0,
-                voters_supported_version: self.rows.shard().version_in_force(),
+                voters_supported_version: self.rows.shard().active_version(),
             };
-            self.call(|leader, cx| leader.run(environment, cx));
+            self.with_leader(|leader, cx| leader.run(environment, cx));
             self.apply_proposals();
         }
     }
 
-    pub fn append(&mut self, facts: MessageFacts) {
+    pub fn append(&mut self, facts: MessageEnvelope) {
         let what = AppendKind::Message {
             facts: Box::new(facts),
             body: body(),
         };
         let request = self.seconds;
-        self.call(|leader, cx| leader.append(what, request, false, cx));
+        self.with_leader(|leader, cx| leader.append(what, request, false, cx));
         self.advance(3);
     }
 
-    /// Settles all recipients of an item with one result, under its first grant. This takes a
-    /// second.
+    /// Reports `result` for all recipients of item `number` under its first lease, then advances
+    /// the clock by one second.
     pub fn settle_item(&mut self, number: usize, result: &RecipientResult) {
         let (item, session, token, recipients) = self.grants[number];
         let results = (0..recipients).map(|recipient| RecipientResult {
@@ -218,20 +224,20 @@ impl Shard {
             session,
             release: false,
             results: results.collect(),
-            retry: None,
+            retry_at: None,
             give_up: false,
             reports: Vec::new(),
         };
         let request = self.seconds;
-        self.call(|leader, cx| leader.decide_settle(settle, request, cx));
+        self.with_leader(|leader, cx| leader.decide_settle(settle, request, cx));
         self.advance(1);
     }
 
-    pub fn has(&mut self, message: Ulid) -> bool {
+    pub fn has_message(&mut self, message: Ulid) -> bool {
         self.rows.messages().get(&message).is_some()
     }
 
-    /// The first handout of an item of the message.
+    /// Returns the first lease message (`Handout`) sent to the delivery node for item `number`.
     pub fn handout(&self, number: usize) -> &v1::Handout {
         let item = Some(leader::item_ref(self.grants[number].0));
         let found = self.out.events.iter().find_map(|(_, outgoing)| {
@@ -247,7 +253,7 @@ impl Shard {
     /// Returns the number of recipients in each DSN.
     pub fn dsn_recipient_counts(&self) -> Vec<usize> {
         let count = |sent: &QueuedDsn| sent.text.matches("Final-Recipient:").count();
-        self.sent.iter().map(count).collect()
+        self.queued_dsns.iter().map(count).collect()
     }
 }
 
@@ -255,11 +261,12 @@ pub fn body() -> Bytes {
     Bytes::from([HEADER, CONTENT].concat())
 }
 
-/// An inbound message to `items` domains, with `recipients` recipients at each.
-pub fn message(items: usize, recipients: usize) -> MessageFacts {
+/// Returns the metadata of an inbound message to `items` domains, with `recipients` recipients at
+/// each.
+pub fn message(items: usize, recipients: usize) -> MessageEnvelope {
     let item = |number: usize| {
         let domain = format!("d{number}.example");
-        ItemFacts {
+        ItemEnvelope {
             destination: message::Destination::from_canonical(domain.as_str()),
             recipients: (0..recipients)
                 .map(|n| format!("r{n}@{domain}").into())
@@ -269,7 +276,7 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
             dsn: Vec::new(),
         }
     };
-    MessageFacts {
+    MessageEnvelope {
         message: Ulid::from_parts(START_WALL_MS, 1 << 8),
         tenant: "first".into(),
         class: "first".into(),
@@ -290,7 +297,7 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
     }
 }
 
-/// The result of a next hop's reply with this code.
+/// Returns a recipient result for a next hop reply with this SMTP code.
 pub fn reply(code: u16) -> RecipientResult {
     RecipientResult {
         recipient: 0,

@@ -11,29 +11,34 @@ use queue::control::{ControlCommand, ControlState, NodeRow};
 use super::shard::{Shard, message};
 
 /// An append with version 4 metadata gets `Busy` until that version is active.
-pub fn new_facts_wait_for_their_version() {
-    for (in_force, taken) in [(3, false), (4, true)] {
-        let mut shard = Shard::new(in_force, 4);
+pub fn version_4_append_is_rejected_until_version_is_active() {
+    for (active_version, taken) in [(3, false), (4, true)] {
+        let mut shard = Shard::new(active_version, 4);
         let mut facts = message(1, 1);
         facts.items[0].hold = Some("review".into());
         let id = facts.message;
         shard.append(facts);
-        assert_eq!(shard.has(id), taken, "taken under version {in_force}");
+        assert_eq!(
+            shard.has_message(id),
+            taken,
+            "taken under version {active_version}"
+        );
         let busy = Answer::Append(AppendOutcome::Busy, String::new());
         let refused = shard.out.answers.iter().any(|(_, answer)| *answer == busy);
         assert_ne!(refused, taken);
     }
 }
 
-/// A delivery node of version 3 gets a lease session only until version 4 is in force.
+/// Checks that a delivery node of version 3 gets a lease session only until state machine version 4
+/// is active.
 pub fn an_old_delivery_node_is_refused() {
-    for (in_force, knows, refused) in [(3, 3, false), (4, 3, true), (4, 4, false)] {
-        let mut shard = Shard::new(in_force, knows);
+    for (active_version, node_version, refused) in [(3, 3, false), (4, 3, true), (4, 4, false)] {
+        let mut shard = Shard::new(active_version, node_version);
         let sessions = shard.rows.sessions().range(None, 1);
         assert_eq!(
             sessions.is_empty(),
             refused,
-            "a node of version {knows} under version {in_force}"
+            "a node of version {node_version} under version {active_version}"
         );
         let notified = shard.out.events.iter().any(|(_, outgoing)| match outgoing {
             Outgoing::Event(event) => matches!(event.what, Some(What::NotOpened(_))),
@@ -43,11 +48,12 @@ pub fn an_old_delivery_node_is_refused() {
     }
 }
 
-/// A node's announcement names its machine only from version 4 on.
-pub fn a_machine_waits_for_its_version() {
-    for (in_force, needs) in [(3, 1), (4, 4)] {
+/// Checks that a queue node's announcement includes its machine name only from state machine
+/// version 4 on.
+pub fn machine_name_is_announced_only_from_version_4() {
+    for (active_version, needs) in [(3, 1), (4, 4)] {
         let state = ControlState {
-            state_machine: in_force,
+            state_machine: active_version,
             ..ControlState::default()
         };
         let mut row = NodeRow {
@@ -57,7 +63,7 @@ pub fn a_machine_waits_for_its_version() {
             zone: "".into(),
             machine: "machine".into(),
         };
-        state.fit_to_version(&mut row);
+        state.strip_unsupported_fields(&mut row);
         let command = ControlCommand::AnnounceNode { node: 1, row };
         assert_eq!(
             command.min_version(),
@@ -67,9 +73,9 @@ pub fn a_machine_waits_for_its_version() {
     }
 }
 
-/// Activating version 4 waits for every node, then for an hour unless the upgrade is finished
-/// early, and for as long as it is held.
-pub fn an_upgrade_waits() {
+/// Checks that state machine version 4 is activated only after every node supports it, an hour has
+/// passed (unless the upgrade is finished early), and no administrator holds the upgrade.
+pub fn version_upgrade_waits_for_nodes_delay_and_hold() {
     let hour = Duration::from_secs(3600);
     let (mut gate, start) = (UpgradeGate::new(hour), Instant::now());
     for (hours, all, choice, expected) in [

@@ -4,9 +4,10 @@ use queue::{DueKey, ItemId, Timestamp};
 
 use super::*;
 
-/// Returns whether the first due item may wait for `steps` while `expired` other items expire.
+/// Returns whether the progress check passes when the first due item waits `steps` simulation steps
+/// while `expired` other items expire. `message_bytes` is the Raft message size limit.
 fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
-    let mut world = World::new(1, Profile::Calm, Planted::default(), false);
+    let mut world = Simulation::new(1, Profile::Calm, Planted::default(), false);
     world.knobs.limits.message_bytes = message_bytes;
     let item = ItemId {
         message: message::Ulid::from_parts(1, 1),
@@ -15,7 +16,8 @@ fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
     let destination = message::Destination::from_canonical("example.org");
     let key = DueKey::new(item, &"bulk".into(), &destination, 0, Timestamp(0));
     world.model.rows.due().put(key, ());
-    // Expiries from before the item became first do not count.
+    // Start with a nonzero expiry count: expiries from before the item became the first due item
+    // must not extend its allowed wait.
     world.model.expired = 44;
     world.check_due_item_progress().expect("it begins to wait");
     world.now += steps;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, exists, run};
+use harness::child::{Process, program_exists, run};
 use harness::netns::Namespace;
 use harness::program::start;
 use rcgen::{
@@ -15,15 +15,15 @@ use rcgen::{
 };
 
 use super::Case;
-use super::situations::{Certificate, SIGNED, Tlsa, UNSIGNED};
+use super::situations::{Certificate, SIGNED_ZONE, Tlsa, UNSIGNED_ZONE};
 use crate::ARRIVAL_TIMEOUT;
-use crate::world::until;
+use crate::world::poll_until;
 
 pub const UNBOUND: &str = "127.0.0.1";
 const KNOT: &str = "127.0.0.2";
 const POLICY_HOST: &str = "192.168.0.1";
 /// Programs, and the Debian packages that have them.
-const NEEDED: [(&str, &str); 5] = [
+const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
     ("knotd", "knot"),
     ("unbound", "unbound"),
     ("posttls-finger", "postfix"),
@@ -55,9 +55,9 @@ pub struct Internet {
 
 impl Internet {
     pub fn start(cases: &[Case]) -> Result<Internet> {
-        for (program, package) in NEEDED {
+        for (program, package) in REQUIRED_PROGRAMS {
             ensure!(
-                exists(program),
+                program_exists(program),
                 "{program} is missing; install it, on Debian with: apt-get install {package}"
             );
         }
@@ -69,23 +69,24 @@ impl Internet {
             dir,
         };
         let resolver = format!("nameserver {UNBOUND}\noptions trust-ad\n");
-        fs::write(internet.at("resolv.conf"), resolver)?;
+        fs::write(internet.path("resolv.conf"), resolver)?;
         let addresses = ["address", "add", "192.168.0.1/16", "dev", "lo"];
         run(internet.command("ip").args(addresses))?;
         let records = internet.publish(cases)?;
-        internet.name_servers(records, cases)?;
+        internet.start_name_servers(records, cases)?;
         internet.serve("python3", &["-c", WEB_SERVER, POLICY_HOST])?;
         internet.wait_for_listener(&format!("{POLICY_HOST}:443"))?;
         Ok(internet)
     }
 
-    pub fn at(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// The file with a host's key and chain. A host without STARTTLS has none.
-    pub fn chain(&self, address: &str) -> PathBuf {
-        self.at(&format!("{address}.pem"))
+    /// Returns the path of the PEM file with a host's key and certificate chain. The file does not
+    /// exist for a host without STARTTLS.
+    pub fn chain_path(&self, address: &str) -> PathBuf {
+        self.path(&format!("{address}.pem"))
     }
 
     /// Returns a command that runs in this network and uses its name server.
@@ -94,7 +95,7 @@ impl Internet {
         let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
         command
             .args(["--mount", "sh", "-c", script])
-            .arg(self.at("resolv.conf"))
+            .arg(self.path("resolv.conf"))
             .arg(program)
             .current_dir(&self.dir);
         command
@@ -103,7 +104,9 @@ impl Internet {
     /// Waits until `address` accepts connections.
     pub fn wait_for_listener(&self, address: &str) -> Result<()> {
         let connects = || std::net::TcpStream::connect(address).is_ok();
-        let wait_for_listener = self.network.enter(|| until(ARRIVAL_TIMEOUT, connects))?;
+        let wait_for_listener = self
+            .network
+            .enter(|| poll_until(ARRIVAL_TIMEOUT, connects))?;
         ensure!(
             wait_for_listener,
             "nobody listens at {address}:\n{}",
@@ -132,7 +135,7 @@ impl Internet {
     /// Writes the certificates and policies, and returns the DNS records.
     fn publish(&self, cases: &[Case]) -> Result<Vec<(&'static str, String)>> {
         let (trusted, unknown) = (ca("trusted")?, ca("unknown")?);
-        fs::write(self.at("ca.pem"), trusted.pem())?;
+        fs::write(self.path("ca.pem"), trusted.pem())?;
         let (mut records, mut policy_hosts) = (Vec::new(), Vec::new());
         for case in cases {
             let (one, domain, host) = (&case.situation, &case.domain, &case.host);
@@ -148,7 +151,7 @@ impl Internet {
                 host
             };
             let year = if is(Certificate::Expired) { 2001 } else { 2999 };
-            let file = self.chain(&case.address);
+            let file = self.chain_path(&case.address);
             let (own, key) = issue(issuer, vec![name.to_owned()], year, &file)?;
             if one.certificate.is_none() {
                 fs::remove_file(file)?;
@@ -159,13 +162,13 @@ impl Internet {
                     (_, 0) => own.der().to_vec(),
                     _ => key.subject_public_key_info(),
                 };
-                fs::write(self.at("selected"), data)?;
+                fs::write(self.path("selected"), data)?;
                 let program = if matching == 1 {
                     "sha256sum"
                 } else {
                     "sha512sum"
                 };
-                let output = run(Command::new(program).arg(self.at("selected")))?;
+                let output = run(Command::new(program).arg(self.path("selected")))?;
                 let digest = output.split(' ').next().unwrap_or_default();
                 anyhow::Ok(format!(
                     "_25._tcp.{host}. TLSA {usage} {selector} {matching} {digest}"
@@ -173,7 +176,7 @@ impl Internet {
             };
             match one.tlsa {
                 Tlsa::Absent => {}
-                Tlsa::Own(usage, selector, matching) => {
+                Tlsa::Matching(usage, selector, matching) => {
                     add(tlsa((usage, selector, matching), &key)?)
                 }
                 Tlsa::Other => add(tlsa((3, 1, 1), &KeyPair::generate()?)?),
@@ -195,18 +198,18 @@ impl Internet {
             }
             let (mode, mx) = (policy.mode, policy.mx.replace("DOMAIN", domain));
             let text = format!("version: STSv1\r\nmode: {mode}\r\nmx: {mx}\r\nmax_age: 86400\r\n");
-            fs::write(self.at(&format!("mta-sts.{domain}.txt")), text)?;
+            fs::write(self.path(&format!("mta-sts.{domain}.txt")), text)?;
             if policy.is_authentic {
                 policy_hosts.push(format!("mta-sts.{domain}"));
             }
         }
-        issue(&trusted, policy_hosts, 2999, &self.at("web.pem"))?;
+        issue(&trusted, policy_hosts, 2999, &self.path("web.pem"))?;
         Ok(records)
     }
 
-    fn name_servers(&mut self, records: Vec<(&str, String)>, cases: &[Case]) -> Result<()> {
+    fn start_name_servers(&mut self, records: Vec<(&str, String)>, cases: &[Case]) -> Result<()> {
         let place = self.dir.path().display().to_string();
-        let mut zones = vec![SIGNED.to_owned(), UNSIGNED.to_owned()];
+        let mut zones = vec![SIGNED_ZONE.to_owned(), UNSIGNED_ZONE.to_owned()];
         let bogus = cases
             .iter()
             .filter(|case| case.situation.tlsa == Tlsa::Bogus);
@@ -224,15 +227,18 @@ impl Internet {
             for (_, record) in records.iter().filter(|(of, _)| of == zone) {
                 text += &format!("{record}\n");
             }
-            fs::write(self.at(&format!("{zone}.zone")), text)?;
-            knot += &format!("- domain: {zone}\n  dnssec-signing: {}\n", zone == SIGNED);
+            fs::write(self.path(&format!("{zone}.zone")), text)?;
+            knot += &format!(
+                "- domain: {zone}\n  dnssec-signing: {}\n",
+                zone == SIGNED_ZONE
+            );
             stubs += &format!("stub-zone:\n name: \"{zone}\"\n stub-addr: {KNOT}\n");
         }
-        fs::write(self.at("knot.conf"), knot)?;
+        fs::write(self.path("knot.conf"), knot)?;
         let keymgr = |then: &[&str]| {
             run(self
                 .command("keymgr")
-                .args(["-c", "knot.conf", SIGNED])
+                .args(["-c", "knot.conf", SIGNED_ZONE])
                 .args(then))
         };
         keymgr(&["generate", "algorithm=13", "ksk=yes", "zsk=yes"])?;
@@ -244,15 +250,15 @@ impl Internet {
         let unbound = format!(
             "server:\n interface: {UNBOUND}\n username: \"\"\n chroot: \"\"\n directory: \"{place}\"\n pidfile: \"\"\n \
              use-syslog: no\n do-not-query-localhost: no\n trust-anchor-signaling: no\n trust-anchor: \"{ds}\"\n \
-             local-zone: \".\" static\n local-zone: \"{SIGNED}\" transparent\n local-zone: \"{UNSIGNED}\" transparent\n{stubs}"
+             local-zone: \".\" static\n local-zone: \"{SIGNED_ZONE}\" transparent\n local-zone: \"{UNSIGNED_ZONE}\" transparent\n{stubs}"
         );
-        fs::write(self.at("unbound.conf"), unbound)?;
+        fs::write(self.path("unbound.conf"), unbound)?;
         self.serve("knotd", &["-c", "knot.conf"])?;
         // Wait for the zones, because unbound would cache their absence.
-        let log = || fs::read_to_string(self.at("knotd.log")).unwrap_or_default();
+        let log = || fs::read_to_string(self.path("knotd.log")).unwrap_or_default();
         let loaded = || log().matches("] loaded, serial").count() == zones.len();
         ensure!(
-            until(ARRIVAL_TIMEOUT, loaded),
+            poll_until(ARRIVAL_TIMEOUT, loaded),
             "knot lacks zones:\n{}",
             log()
         );

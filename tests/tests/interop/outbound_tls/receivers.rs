@@ -14,8 +14,8 @@ use super::Case;
 use super::internet::Internet;
 use super::senders::{Attempt, Sender};
 use super::situations::Verdict;
-use crate::next_hops::{Server, mailboxes};
-use crate::world::until;
+use crate::next_hops::{Server, mailbox_config};
+use crate::world::poll_until;
 use crate::{ARRIVAL_TIMEOUT, exim};
 
 pub struct Receivers {
@@ -30,7 +30,7 @@ impl Receivers {
         let receivers = Receivers {
             _postfix: postfix(internet, &at(Server::Postfix).collect::<Vec<_>>())?,
             _exim: exim(internet, &at(Server::Exim).collect::<Vec<_>>())?,
-            dir: internet.at(""),
+            dir: internet.path(""),
         };
         // Exim binds its addresses in order, so wait for the last.
         let last = at(Server::Exim).next_back().context("there are no cases")?;
@@ -45,7 +45,9 @@ impl Receivers {
             .dir
             .join(format!("{}/mail/{user}/new", case.server.title()));
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
-        until(ARRIVAL_TIMEOUT, || !attempt.is_sent || message().is_some());
+        poll_until(ARRIVAL_TIMEOUT, || {
+            !attempt.is_delivered || message().is_some()
+        });
         let protocol = message().map(|text| {
             // RFC 3848: the protocol in the receiver's `Received` field, which comes first,
             // shows whether TLS was used.
@@ -53,7 +55,11 @@ impl Receivers {
             words.nth(1).unwrap_or_default().to_uppercase()
         });
         Ok(
-            match (protocol.as_deref(), attempt.is_sent, attempt.is_verified) {
+            match (
+                protocol.as_deref(),
+                attempt.is_delivered,
+                attempt.is_verified,
+            ) {
                 (None, false, _) => Verdict::Waits,
                 (Some("ESMTPS"), true, true) => Verdict::Verified,
                 (Some("ESMTPS"), true, false) => Verdict::Encrypted,
@@ -70,16 +76,16 @@ fn users(cases: &[&Case]) -> Vec<String> {
 }
 
 fn postfix(internet: &Internet, cases: &[&Case]) -> Result<Postfix> {
-    let dir = internet.at(Server::Postfix.title());
+    let dir = internet.path(Server::Postfix.title());
     let domains: Vec<&str> = cases.iter().map(|case| &*case.domain).collect();
     let line = |user: &String| format!("/^{user}@/ {user}/\n");
     let users: String = users(cases).iter().map(line).collect();
-    let mut setup = mailboxes(&dir, "192.168.1.254:25", &domains.join(", "), &users)?;
+    let mut setup = mailbox_config(&dir, "192.168.1.254:25", &domains.join(", "), &users)?;
     setup.log = true;
     for case in cases {
         let mut service = format!("{}:25 inet n - n - - smtpd", case.address);
         if case.situation.certificate.is_some() {
-            let chain = internet.chain(&case.address);
+            let chain = internet.chain_path(&case.address);
             service += " -o smtpd_tls_security_level=may -o smtpd_tls_chain_files=";
             service += &chain.to_string_lossy();
         }
@@ -89,11 +95,11 @@ fn postfix(internet: &Internet, cases: &[&Case]) -> Result<Postfix> {
 }
 
 fn exim(internet: &Internet, cases: &[&Case]) -> Result<Process> {
-    let dir = internet.at(Server::Exim.title());
+    let dir = internet.path(Server::Exim.title());
     // Start Exim once outside the isolated network, to download it and write its files.
     drop(exim::start(&dir, &free_address()?, true, &users(cases))?);
     let addresses: Vec<&str> = cases.iter().map(|case| &*case.address).collect();
-    let chain = internet.chain("${received_ip_address}");
+    let chain = internet.chain_path("${received_ip_address}");
     let chain = chain.display();
     let mut configuration = format!(
         "local_interfaces = {}\ndaemon_smtp_ports = 25\nsmtp_accept_max = 0\ntls_certificate = {chain}\n\

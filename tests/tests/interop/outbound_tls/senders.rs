@@ -6,15 +6,15 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use harness::child::{Process, run};
-use harness::postfix::{Postfix, Setup};
+use harness::postfix::{Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start;
 use serde_json::Value;
 
 use super::Case;
 use super::internet::{Internet, UNBOUND};
-use crate::world::{domain, until};
-use crate::{ARRIVAL_TIMEOUT, Dialogue};
+use crate::world::{domain, poll_until};
+use crate::{ARRIVAL_TIMEOUT, SmtpSession};
 
 /// Default address of `postfix-mta-sts-resolver`.
 const RESOLVER: &str = "127.0.0.1:8461";
@@ -40,7 +40,7 @@ impl Sender {
 #[derive(Debug)]
 pub struct Attempt {
     /// `true` if delivered, `false` if deferred.
-    pub is_sent: bool,
+    pub is_delivered: bool,
     pub is_verified: bool,
     pub reply: String,
 }
@@ -53,18 +53,18 @@ pub struct Senders {
 
 impl Senders {
     pub fn start(internet: &Internet) -> Result<Senders> {
-        let (dir, ca) = (internet.at(""), internet.at("ca.pem"));
+        let (dir, ca) = (internet.path(""), internet.path("ca.pem"));
         let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                     spec: {dane: TrustResolver}\n";
         let origin = domain("origin.test", "127.0.0.1:26", "networks: [127.0.0.0/8]");
-        fs::create_dir(internet.at("files"))?;
-        fs::write(internet.at("files/all.yaml"), pool.to_owned() + &origin)?;
+        fs::create_dir(internet.path("files"))?;
+        fs::write(internet.path("files/all.yaml"), pool.to_owned() + &origin)?;
         let mut up = internet.command(std::path::absolute(program()?)?);
         up.args(["up", "--listen", Sender::Postroad.address()])
             .args(["--admin-listen", "off", "--log-format", "json"])
             .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
             .args(["--resolver", UNBOUND, "--tls-ca", "ca.pem", "-f", "files"]);
-        fs::write(internet.at("resolver.yml"), "cache: {type: internal}\n")?;
+        fs::write(internet.path("resolver.yml"), "cache: {type: internal}\n")?;
         let mut resolver = internet.command("mta-sts-daemon");
         resolver
             .args(["-c", "resolver.yml"])
@@ -75,7 +75,7 @@ impl Senders {
             start(&dir, "up", &mut up)?,
             start(&dir, "resolver", &mut resolver)?,
         ];
-        let mut setup = Setup::new(Sender::Postfix.address())
+        let mut setup = PostfixConfig::new(Sender::Postfix.address())
             .set("myhostname", "sender.test")
             .set("inet_interfaces", "127.0.0.1")
             .set("smtpd_relay_restrictions", "permit_mynetworks, reject")
@@ -90,7 +90,7 @@ impl Senders {
             .set("smtp_tls_CAfile", &ca.to_string_lossy())
             .set("smtp_tls_loglevel", "1");
         setup.log = true;
-        let postfix = Postfix::start(&internet.at("sender"), &setup, |name| {
+        let postfix = Postfix::start(&internet.path("sender"), &setup, |name| {
             internet.command(name)
         })?;
         internet.wait_for_listener(RESOLVER)?;
@@ -98,7 +98,7 @@ impl Senders {
         Ok(Senders {
             postfix,
             _others: others,
-            our_log: internet.at("up.log"),
+            our_log: internet.path("up.log"),
         })
     }
 
@@ -106,28 +106,30 @@ impl Senders {
     pub fn send(&self, internet: &Internet, cases: &[Case]) -> Result<()> {
         internet.network.enter(|| {
             for sender in Sender::BOTH {
-                until(ARRIVAL_TIMEOUT, || Dialogue::open(sender.address()).is_ok());
-                let mut dialogue = Dialogue::open(sender.address())?;
+                poll_until(ARRIVAL_TIMEOUT, || {
+                    SmtpSession::open(sender.address()).is_ok()
+                });
+                let mut dialogue = SmtpSession::open(sender.address())?;
                 dialogue.expect("EHLO client.test", 250)?;
                 for case in cases {
                     dialogue.expect("MAIL FROM:<sender@origin.test>", 250)?;
                     let to = format!("RCPT TO:<{}@{}>", case.user(sender), case.domain);
                     dialogue.expect(&to, 250)?;
-                    dialogue.content(b"From: sender@origin.test\nSubject: TLS\n\ntext\n")?;
+                    dialogue.send_content(b"From: sender@origin.test\nSubject: TLS\n\ntext\n")?;
                 }
             }
             Ok(())
         })?
     }
 
-    /// Waits for the first attempt.
+    /// Waits until `sender` has logged its first delivery attempt for `case`, and returns it.
     pub fn attempt(&self, sender: Sender, case: &Case) -> Result<Attempt> {
         let to = format!("{}@{}", case.user(sender), case.domain);
         let find = || match sender {
             Sender::Postroad => self.postroad_attempt(&to),
             Sender::Postfix => self.postfix_attempt(&to, &case.host),
         };
-        until(ARRIVAL_TIMEOUT, || find().is_some());
+        poll_until(ARRIVAL_TIMEOUT, || find().is_some());
         find().with_context(|| format!("mail to {to} was neither delivered nor deferred"))
     }
 
@@ -140,7 +142,7 @@ impl Senders {
             event["to"] == to && (event["message"] == "delivered" || event["message"] == "deferred")
         })?;
         Some(Attempt {
-            is_sent: event["message"] == "delivered",
+            is_delivered: event["message"] == "delivered",
             is_verified: event["tls"].as_str()?.contains("certificate checked"),
             reply: event["reply"].as_str()?.to_owned(),
         })
@@ -154,7 +156,7 @@ impl Senders {
         let (_, status) = line.split_once("status=")?;
         let is_sent = status.starts_with("sent");
         (is_sent || status.starts_with("deferred")).then(|| Attempt {
-            is_sent,
+            is_delivered: is_sent,
             is_verified: log.contains(&format!("Verified TLS connection established to {host}[")),
             reply: status.to_owned(),
         })
@@ -164,7 +166,7 @@ impl Senders {
     pub fn finger(&self, internet: &Internet, case: &Case) -> Result<&'static str> {
         let script = "posttls-finger -l dane -L summary \"$0\" 2>&1; true";
         let mut command = internet.command("sh");
-        command.env("MAIL_CONFIG", internet.at("sender/etc"));
+        command.env("MAIL_CONFIG", internet.path("sender/etc"));
         let output = run(command.args(["-c", script, &case.domain]))?;
         let findings = [
             ("Verified TLS connection", "verified"),

@@ -3,8 +3,8 @@
 use Certificate::{Expired, OtherName, UnknownCa, Valid};
 use Verdict::{Clear, Encrypted, Verified, Waits};
 
-pub const SIGNED: &str = "signed.test";
-pub const UNSIGNED: &str = "plain.test";
+pub const SIGNED_ZONE: &str = "signed.test";
+pub const UNSIGNED_ZONE: &str = "plain.test";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -32,7 +32,7 @@ pub enum Certificate {
 pub enum Tlsa {
     Absent,
     /// A record with this usage, selector and matching type, for the host's own chain.
-    Own(u8, u8, u8),
+    Matching(u8, u8, u8),
     /// A `3 1 1` record for another key.
     Other,
     /// Two `3 1 1` records: one for another key and one for the host's key.
@@ -45,7 +45,8 @@ pub enum Tlsa {
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     pub mode: &'static str,
-    /// `DOMAIN` stands for the domain, whose MX host is `mx.in.DOMAIN`.
+    /// The policy's `mx` pattern. `DOMAIN` is replaced with the test domain, whose MX host is
+    /// `mx.in.DOMAIN`.
     pub mx: &'static str,
     pub txt_records: u8,
     /// Whether the policy host's certificate is valid for its name.
@@ -53,10 +54,10 @@ pub struct Policy {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Situation {
+pub struct TlsScenario {
     pub label: &'static str,
     pub zone: &'static str,
-    /// `None`: the host offers no STARTTLS.
+    /// The certificate that the MX host presents, or `None` if it offers no STARTTLS.
     pub certificate: Option<Certificate>,
     pub tlsa: Tlsa,
     pub policy: Option<Policy>,
@@ -65,23 +66,32 @@ pub struct Situation {
     pub postfix: Option<Verdict>,
 }
 
-pub fn dane() -> Vec<Situation> {
-    let one = |label, certificate, tlsa, verdict| Situation {
+pub fn dane() -> Vec<TlsScenario> {
+    let one = |label, certificate, tlsa, verdict| TlsScenario {
         label,
-        zone: SIGNED,
+        zone: SIGNED_ZONE,
         certificate,
         tlsa,
         policy: None,
         verdict,
         postfix: None,
     };
-    let (ee, ta, pkix) = (Tlsa::Own(3, 1, 1), Tlsa::Own(2, 0, 1), Tlsa::Own(1, 1, 1));
+    let (ee, ta, pkix) = (
+        Tlsa::Matching(3, 1, 1),
+        Tlsa::Matching(2, 0, 1),
+        Tlsa::Matching(1, 1, 1),
+    );
     let private = Some(UnknownCa);
     vec![
         one("ee", private, ee, Verified),
         // RFC 7672 3.1.1: DANE-EE ignores names and expiry dates.
         one("ee-other-name", Some(OtherName), ee, Verified),
-        one("ee-expired", Some(Expired), Tlsa::Own(3, 0, 2), Verified),
+        one(
+            "ee-expired",
+            Some(Expired),
+            Tlsa::Matching(3, 0, 2),
+            Verified,
+        ),
         one("ee-other-key", private, Tlsa::Other, Waits),
         one("ee-rollover", private, Tlsa::Rollover, Verified),
         one("ee-no-starttls", None, ee, Waits),
@@ -93,17 +103,17 @@ pub fn dane() -> Vec<Situation> {
         one("pkix-no-starttls", None, pkix, Waits),
         one("bogus", private, Tlsa::Bogus, Waits),
         one("no-record", None, Tlsa::Absent, Clear),
-        Situation {
-            zone: UNSIGNED,
+        TlsScenario {
+            zone: UNSIGNED_ZONE,
             ..one("unsigned", None, ee, Clear)
         },
     ]
 }
 
-pub fn mta_sts() -> Vec<Situation> {
-    let one = |label, certificate, policy, verdict| Situation {
+pub fn mta_sts() -> Vec<TlsScenario> {
+    let one = |label, certificate, policy, verdict| TlsScenario {
         label,
-        zone: UNSIGNED,
+        zone: UNSIGNED_ZONE,
         certificate,
         tlsa: Tlsa::Absent,
         policy: Some(policy),
@@ -126,7 +136,7 @@ pub fn mta_sts() -> Vec<Situation> {
         is_authentic: false,
         ..enforce
     };
-    let lenient = |situation| Situation {
+    let lenient = |situation| TlsScenario {
         postfix: Some(Verified),
         ..situation
     };

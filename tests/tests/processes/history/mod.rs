@@ -1,5 +1,5 @@
-//! The events alone account for every message, although all queue processes are killed five times.
-//! `SIZE=full` sends a million.
+//! Checks that the event history accounts for every message, although all queue processes are
+//! killed five times. `SIZE=full` sends a million messages.
 
 mod peers;
 
@@ -28,7 +28,8 @@ const LISTED_MAX: usize = 20_000;
 /// Number of consecutive polls that must find the queue idle.
 const IDLE_POLLS: usize = 3;
 
-/// Each domain with the script of its target. Other domains go to the smart host.
+/// Each domain with its next hop's outcomes for the first attempt and for later attempts. Other
+/// domains go to the smart host.
 const TARGETS: [(&str, [Kind; 2]); 6] = [
     ("origin.test", [Delivered; 2]),
     ("delivered.test", [Delivered; 2]),
@@ -37,14 +38,15 @@ const TARGETS: [(&str, [Kind; 2]); 6] = [
     ("waiting.test", [Deferred; 2]),
     ("expired.test", [Expired; 2]),
 ];
-/// The shortest lifetime is an hour. Mail that was accepted under the first policy expires at its
-/// next deferral under the second, which leaves no time for another attempt.
-const POLICIES: [&str; 2] = [
+/// The retry policies before and after the first kill. The shortest allowed message lifetime is an
+/// hour. Mail accepted under the first policy expires at its next deferral under the second, which
+/// leaves no time for another attempt.
+const RETRY_POLICIES: [&str; 2] = [
     "firstSeconds: 1800, giveUpAfterHours: 1",
     "firstSeconds: 3600, giveUpAfterHours: 120",
 ];
 
-fn never_deferred(number: usize) -> &'static str {
+fn never_deferred_domain(number: usize) -> &'static str {
     match number % 100 {
         0..2 => "bounced.test",
         2..30 => "relayed.test",
@@ -52,11 +54,11 @@ fn never_deferred(number: usize) -> &'static str {
     }
 }
 
-fn mixed(number: usize) -> &'static str {
+fn mixed_domain(number: usize) -> &'static str {
     match number % 100 {
         96..99 => "later.test",
         99 => "waiting.test",
-        _ => never_deferred(number),
+        _ => never_deferred_domain(number),
     }
 }
 
@@ -70,7 +72,7 @@ fn resource(kind: &str, name: &str, spec: &str) -> String {
     )
 }
 
-/// Starts the receivers, and returns the resources that lead to them.
+/// Starts the fake receiving servers, and returns the resources that route mail to them.
 async fn routes(received: &Arc<Mutex<ReceiverStats>>) -> Result<String> {
     let port = receive([Relayed; 2], received.clone()).await?;
     let mut all = resource(
@@ -96,20 +98,20 @@ async fn start(cluster: &mut Cluster, prefix: &str, routes: &str, policy: &str) 
     let spec = format!(
         "access: {{networks: [127.0.0.0/8]}}, retry: {{{policy}, maxSeconds: 3600, delayNoticeAfterHours: 0}}"
     );
-    // Running nodes must not read half a file.
-    let draft = cluster.files().with_extension("draft");
+    // Write the file atomically, so that running nodes never read half of it.
+    let draft = cluster.resources_dir().with_extension("draft");
     std::fs::write(&draft, resource("RelayCluster", "chaos", &spec) + routes)?;
-    std::fs::rename(draft, cluster.files().join("all.yaml"))?;
+    std::fs::rename(draft, cluster.resources_dir().join("all.yaml"))?;
     for name in cluster.names(prefix) {
         cluster.spawn(&name)?;
     }
     for name in cluster.names(prefix) {
-        cluster.ready(&name).await?;
+        cluster.wait_until_ready(&name).await?;
     }
     Ok(())
 }
 
-async fn acknowledged(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
+async fn wait_for_acks(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
     let began = Instant::now();
     while sent.lock().acknowledged.len() < count {
         let in_time = began.elapsed() < wait_timeout();
@@ -131,7 +133,7 @@ async fn retry(admin: &QueueClient, items: &[ItemSummary]) -> Result<()> {
     let deferred = deferred.filter_map(|item| item.item.clone()).collect();
     admin
         .admin()
-        .act(AdminAction::Retry, deferred, "test", "")
+        .apply_action(AdminAction::Retry, deferred, "test", "")
         .await?;
     Ok(())
 }
@@ -174,12 +176,12 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
 
 /// Totals derived from the event history.
 #[derive(Default)]
-struct Tally {
+struct EventTotals {
     kinds: BTreeMap<Kind, usize>,
     ledger: Ledger,
     last: HashMap<Ulid, Kind>,
     reports: usize,
-    /// Ids that got 250 and have no event yet.
+    /// IDs of messages that got 250 but have no acceptance event yet.
     missing: HashSet<Ulid>,
     /// Recipients of messages that were accepted although the sender got no 250.
     unacknowledged: Vec<String>,
@@ -187,11 +189,11 @@ struct Tally {
     faults: Vec<String>,
 }
 
-impl Tally {
-    async fn read(admin: &QueueClient, sent: &SenderStats) -> Result<Tally> {
-        let mut tally = Tally {
+impl EventTotals {
+    async fn read(admin: &QueueClient, sent: &SenderStats) -> Result<EventTotals> {
+        let mut tally = EventTotals {
             missing: sent.acknowledged.iter().copied().collect(),
-            ..Tally::default()
+            ..EventTotals::default()
         };
         let (history, all) = (admin.history(), Filter::default());
         for shard in history.shards().await? {
@@ -223,7 +225,7 @@ impl Tally {
         );
         self.last.insert(event.message, event.kind);
         if let Detail::Acceptance(acceptance) = &event.detail {
-            if acceptance.is_report {
+            if acceptance.is_dsn {
                 self.reports += 1;
             } else if !self.missing.remove(&event.message) {
                 self.unacknowledged.push(event.recipient.to_string());
@@ -274,11 +276,16 @@ async fn send_and_kill(
     );
     let expiring = count / 100;
     let _senders = send(edge, 0..expiring, |_| "expired.test", &sent);
-    acknowledged(&sent, expiring).await?;
+    wait_for_acks(&sent, expiring).await?;
     for round in 0..KILLS {
         let [first, end] = [round, round + 1].map(|n| expiring + (count - expiring) * n / KILLS);
-        // The first policy holds until the first kill.
-        let domain: fn(usize) -> &'static str = if round == 0 { never_deferred } else { mixed };
+        // Send no deferrable mail in the first round, because the one-hour lifetime policy applies
+        // until the first kill.
+        let domain: fn(usize) -> &'static str = if round == 0 {
+            never_deferred_domain
+        } else {
+            mixed_domain
+        };
         for destination in ["expired.test", "later.test"] {
             let filter = ItemFilter {
                 destination: destination.into(),
@@ -287,7 +294,7 @@ async fn send_and_kill(
             retry(admin, &admin.admin().list(&filter, LISTED_MAX).await?.0).await?;
         }
         let _senders = send(edge, first..end, domain, &sent);
-        acknowledged(&sent, first.midpoint(end)).await?;
+        wait_for_acks(&sent, first.midpoint(end)).await?;
         println!(
             "kill {} after {} messages and {:.1?}",
             round + 1,
@@ -298,8 +305,8 @@ async fn send_and_kill(
         for name in cluster.names("queue-") {
             cluster.kill(&name)?;
         }
-        start(cluster, "queue-", routes, POLICIES[1]).await?;
-        acknowledged(&sent, end).await?;
+        start(cluster, "queue-", routes, RETRY_POLICIES[1]).await?;
+        wait_for_acks(&sent, end).await?;
     }
     let took = began.elapsed();
     println!(
@@ -320,7 +327,9 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         ..Spec::full(&[])
     })
     .unwrap();
-    start(&mut cluster, "", &routes, POLICIES[0]).await.unwrap();
+    start(&mut cluster, "", &routes, RETRY_POLICIES[0])
+        .await
+        .unwrap();
     let (admin, began) = (cluster.admin().unwrap(), Instant::now());
     let sent = send_and_kill(&mut cluster, &admin, &routes, count)
         .await
@@ -333,10 +342,13 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
     print_memory(&mut cluster).unwrap();
     print_history_metrics(&cluster).await;
 
-    let events = Tally::read(&admin, &sent).await.unwrap();
+    let events = EventTotals::read(&admin, &sent).await.unwrap();
     let received = std::mem::take(&mut *received.lock());
     let ends = [Delivered, Relayed, Bounced, Expired].map(|kind| events.count_of(kind));
-    let (waiting, lost_replies) = (events.ledger.open.len(), events.unacknowledged.len());
+    let (waiting, lost_replies) = (
+        events.ledger.pending_recipients.len(),
+        events.unacknowledged.len(),
+    );
     let mut answered = BTreeMap::<Kind, usize>::new();
     let mut differing = Vec::new();
     for (id, kind) in &received.outcomes {

@@ -50,7 +50,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The queue id that follows these words in the last line.
+    /// Returns the queue ID that follows `words` in the last line read.
     fn id_after(&self, words: &str) -> Option<Ulid> {
         self.line.split_once(words)?.1.get(..26)?.parse().ok()
     }
@@ -66,7 +66,7 @@ pub struct SenderStats {
     pub last_error: String,
 }
 
-/// Sends a message for each number, again and again until it gets 250.
+/// Sends one message for each of `numbers`, retrying each until it gets 250.
 pub fn send(
     port: u16,
     numbers: Range<usize>,
@@ -130,9 +130,9 @@ async fn attempt(
 /// The receivers' statistics.
 #[derive(Default)]
 pub struct ReceiverStats {
-    /// For each queue id, the event that the last reply must lead to.
+    /// For each queue ID, the kind of history event that the receiver's last reply must produce.
     pub outcomes: HashMap<Ulid, Kind>,
-    /// Messages that were accepted more than once.
+    /// Number of duplicate deliveries that the receivers accepted.
     pub duplicates: usize,
     /// Number of distinct DSNs.
     pub reports: usize,

@@ -6,7 +6,7 @@ use hickory_resolver::proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{INSIDE, WAIT_TIMEOUT, rerun_in_namespaces};
+use super::{INSIDE_ENV_VAR, WAIT_TIMEOUT, rerun_in_namespaces};
 use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Peer addresses of the queue nodes: a literal, and a name that has only an AAAA record.
@@ -37,20 +37,21 @@ async fn start(sink: &Sink) -> Cluster {
         cluster.spawn(&node).unwrap();
     }
     for node in ["queue-1", "queue-2", "queue-3", "edge-1"] {
-        cluster.ready(node).await.unwrap();
+        cluster.wait_until_ready(node).await.unwrap();
     }
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
-    if std::env::var_os(INSIDE).is_none() {
+    if std::env::var_os(INSIDE_ENV_VAR).is_none() {
         rerun_in_namespaces("names::ipv6::an_ipv6_cluster_relays_for_clients_of_both_families");
         return;
     }
-    // The setting belongs to this test's network namespace.
+    // Make `[::]` sockets IPv6-only by default. The setting affects only this test's network
+    // namespace.
     std::fs::write("/proc/sys/net/ipv6/bindv6only", "1").unwrap();
-    let _names = FakeNameServer::at(53, |question, _| match question {
+    let _names = FakeNameServer::start_on_port(53, |question, _| match question {
         "six.test AAAA" => records(&["six.test AAAA ::1"]),
         "six.test A" => records(&[]),
         _ => code(ResponseCode::NXDomain),
@@ -63,7 +64,7 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
         (1, "[::1]:2525", "[IPv6:::1]"),
     ] {
         let load = Load {
-            first: id,
+            first_id: id,
             ..Load::new(1, &["d0.test"])
         };
         let _client = Client::start_at(vec![edge.parse().unwrap()], load);

@@ -3,28 +3,28 @@
 
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{FakeInternet, Record, Script};
+use harness::mailbox::{FakeInternet, ProviderActivity, Script};
 use harness::process::{Client, Cluster, Load, size};
 use tokio::time::sleep_until;
 
-use super::relay::{self, SHOP, mail, pacing, provider_entry};
-use super::{WAIT_TIMEOUT, ids, wait_for_deliveries};
+use super::relay::{self, SHOP_SENDER, mail_load, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, accepted_ids, wait_for_deliveries};
 use crate::config::describe_output;
 
 const MESSAGES: u64 = 600;
-/// Messages that are submitted at once, each over a connection of its own.
+/// Number of messages submitted concurrently, each over its own connection.
 const SESSIONS: u64 = 20;
 /// The provider's connection limit.
 const CONNECTIONS: usize = 20;
 const DOMAINS: [&str; 4] = ["a.big.test", "b.big.test", "c.big.test", "d.big.test"];
 /// Delay before the provider's reply to a final dot. Long enough that extra connections help.
 const DELAY: Duration = Duration::from_millis(100);
-/// The earliest delay notification that a RelayCluster allows. Every item is due within about two
-/// minutes.
-const RETRY: &str = "retry: {firstSeconds: 30, maxSeconds: 120, delayNoticeAfterHours: 1}";
+/// Retry settings with the earliest delay notification that a RelayCluster allows. Every item is
+/// due again within about two minutes.
+const RETRY_SETTINGS: &str = "retry: {firstSeconds: 30, maxSeconds: 120, delayNoticeAfterHours: 1}";
 /// Delivery timeout after a long outage. A node backs off from a dead host for up to 12.5 minutes.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-/// Seconds after the first connection that are printed one by one.
+/// Number of seconds after the first connection for which per-second counts are printed.
 const SECONDS_SHOWN: u32 = 10;
 
 /// Submits each message from its own sender, `rID@shop.test`, so that a notification's recipient
@@ -34,7 +34,7 @@ async fn submit(cluster: &Cluster) {
         let start = |id: u64| {
             let load = Load {
                 connections: 1,
-                ..mail(&format!("r{id}@shop.test"), id..id + 1, &DOMAINS)
+                ..mail_load(&format!("r{id}@shop.test"), id..id + 1, &DOMAINS)
             };
             Client::start(&cluster.edges, load)
         };
@@ -55,8 +55,8 @@ fn by_second(times: &[Instant], first: Instant) -> Vec<usize> {
     (0..SECONDS_SHOWN).map(count).collect()
 }
 
-fn print_recovery(record: &Record, back: Instant) {
-    let opened: Vec<Instant> = record.connections.iter().map(|one| one.begun).collect();
+fn print_recovery(record: &ProviderActivity, back: Instant) {
+    let opened: Vec<Instant> = record.connections.iter().map(|one| one.started).collect();
     let taken: Vec<Instant> = record.accepted.iter().map(|one| one.at).collect();
     let (first, last) = (opened[0], taken[taken.len() - 1]);
     println!(
@@ -78,28 +78,32 @@ fn print_recovery(record: &Record, back: Instant) {
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_causes_no_duplicates_and_one_delay_notification() {
     let is_full = size(false, true);
-    let away = Duration::from_secs(size(20, 62 * 60));
+    let outage = Duration::from_secs(size(20, 62 * 60));
     let script = Script {
         delay: DELAY,
         ..Script::new("big")
     };
-    let internet = FakeInternet::start_without(vec![script, Script::new("shop")], "big").unwrap();
+    let internet =
+        FakeInternet::start_with_offline(vec![script, Script::new("shop")], "big").unwrap();
     let (big, shop) = (&internet.providers[0], &internet.providers[1]);
     let limits = format!("connections: {CONNECTIONS}");
-    let fields = format!("{}\n  {RETRY}", pacing(&[provider_entry("big", &limits)]));
+    let fields = format!(
+        "{}\n  {RETRY_SETTINGS}",
+        pacing(&[provider_entry("big", &limits)])
+    );
     let mut cluster = relay::cluster(1, 3, &internet, &fields).await;
     let admin = cluster.admin().unwrap();
 
     let gone = Instant::now();
     submit(&cluster).await;
     // The senders' own domain stays reachable. This message uses the next free ID.
-    let own = mail(SHOP, MESSAGES..MESSAGES + 1, &["shop.test"]);
+    let own = mail_load(SHOP_SENDER, MESSAGES..MESSAGES + 1, &["shop.test"]);
     let mut client = Client::start(&cluster.edges, own);
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     wait_for_deliveries(shop, 1, WAIT_TIMEOUT).await;
-    println!("away: {MESSAGES} messages wait; the provider returns after {away:?}");
+    println!("away: {MESSAGES} messages wait; the provider returns after {outage:?}");
 
-    sleep_until((gone + away).into()).await;
+    sleep_until((gone + outage).into()).await;
     cluster.check_all_running().unwrap();
     assert_eq!(big.read(|record| record.connections.len()), 0);
     println!("away: {} notices came meanwhile", shop.delivered() - 1);
@@ -119,7 +123,7 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
 
     let record = big.record();
     print_recovery(&record, back);
-    assert_eq!(ids(big), (0..MESSAGES).collect::<Vec<u64>>());
+    assert_eq!(accepted_ids(big), (0..MESSAGES).collect::<Vec<u64>>());
     assert!(
         record.peak_open <= CONNECTIONS,
         "{} connections at once",
@@ -128,7 +132,7 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
     // Every message arrived, so the senders' DSNs are delay notifications, not bounces.
     let first_notified = if is_full { 0 } else { MESSAGES };
     assert_eq!(
-        ids(shop),
+        accepted_ids(shop),
         (first_notified..=MESSAGES).collect::<Vec<u64>>(),
         "one notice for each message after an hour, and none before"
     );

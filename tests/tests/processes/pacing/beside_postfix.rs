@@ -1,6 +1,6 @@
-//! Postfix and `postroad up`, both with their defaults, get the same mail at the same time, each
-//! for its own instances of the providers in `documented.rs`. All of it runs in a network
-//! namespace, from which no real provider can be reached.
+//! Compares Postfix and `postroad up`, both with default settings. Each gets the same mail at the
+//! same time and delivers it to its own instances of the fake providers in `documented.rs`.
+//! Everything runs in a network namespace, from which no real provider can be reached.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 use harness::mailbox::{FakeInternet, Provider};
 use harness::netns::Namespace;
-use harness::postfix::{self, Postfix, Setup};
+use harness::postfix::{self, Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::process::{Client, Load};
 
-use super::relay::{SHOP, Up, mail};
-use super::{WAIT_TIMEOUT, documented, ids};
+use super::relay::{SHOP_SENDER, SingleProcessRelay, mail_load};
+use super::{WAIT_TIMEOUT, accepted_ids, documented};
 
 /// Default duration, overridden by the environment variable `MINUTES`. Exceeds Gmail's first
 /// ten-minute penalty.
 const MINUTES: u32 = 15;
-/// Sessions that submit the mail to each system.
+/// Number of concurrent SMTP sessions that submit the mail to each system.
 const SESSIONS: usize = 20;
-/// Postfix uses `/etc/resolv.conf`, so it runs in a mount namespace with the test's version of that
-/// file.
+/// Shell script that bind-mounts the test's `resolv.conf` over `/etc/resolv.conf`, which Postfix
+/// uses, and then runs its arguments.
 const WITH_OWN_RESOLV_CONF: &str = r#"mount --bind "$1" /etc/resolv.conf && shift && exec "$@""#;
 
 /// Starts Postfix with its default concurrency, rates and retry times.
@@ -35,7 +35,7 @@ fn start_postfix(dir: &Path, port: u16) -> Postfix {
     let resolv_conf = dir.join("resolv.conf");
     fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
     fs::set_permissions(&resolv_conf, fs::Permissions::from_mode(0o644)).unwrap();
-    let mut setup = Setup::new(&format!("127.0.0.1:{port}"))
+    let mut setup = PostfixConfig::new(&format!("127.0.0.1:{port}"))
         .set("disable_dns_lookups", "no")
         // Otherwise Postfix would throttle submission and get its mail later than Postroad.
         .set("in_flow_delay", "0");
@@ -49,7 +49,7 @@ fn start_postfix(dir: &Path, port: u16) -> Postfix {
     Postfix::start(dir, &setup, command).unwrap()
 }
 
-fn figures(provider: &Provider) -> String {
+fn format_stats(provider: &Provider) -> String {
     let (delivered, refusals, hang_ups) = provider.read(|record| {
         let refusals = record.refusals.len();
         (record.accepted.len(), refusals, record.hang_ups)
@@ -61,7 +61,7 @@ fn figures(provider: &Provider) -> String {
 }
 
 /// Counts a provider's rejections by the start of their text.
-fn replies(provider: &Provider) -> BTreeMap<String, usize> {
+fn rejection_counts(provider: &Provider) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for (_, reply) in provider.record().refusals {
         let beginning: String = reply.chars().take(40).collect();
@@ -71,7 +71,7 @@ fn replies(provider: &Provider) -> BTreeMap<String, usize> {
 }
 
 async fn compare(minutes: u32) {
-    let theirs = FakeInternet::at(53, 25, documented::scripts()).unwrap();
+    let theirs = FakeInternet::start_on_ports(53, 25, documented::scripts()).unwrap();
     let ours = FakeInternet::start(documented::scripts()).unwrap();
     let dir = tempfile::Builder::new()
         .prefix("postroad-pacing-")
@@ -79,7 +79,7 @@ async fn compare(minutes: u32) {
         .unwrap();
     let port = free_port().unwrap();
     let postfix = start_postfix(dir.path(), port);
-    let mut up = Up::start(&ours, "").await;
+    let mut up = SingleProcessRelay::start(&ours, "").await;
 
     // One domain for each provider: Postfix limits its connections by domain, and would open more
     // for several.
@@ -90,7 +90,7 @@ async fn compare(minutes: u32) {
     let load = Load {
         connections: SESSIONS,
         domains,
-        ..mail(SHOP, 0..count, &[])
+        ..mail_load(SHOP_SENDER, 0..count, &[])
     };
     println!("beside Postfix: {each} messages for each provider, {minutes} minutes");
     let begun = Instant::now();
@@ -101,15 +101,15 @@ async fn compare(minutes: u32) {
         up.process.check_running().unwrap();
         let mut table = format!(
             "beside Postfix, minute {minute}: Postfix has accepted {} messages, Postroad {}",
-            to_postfix.ledger.acked(),
-            to_postroad.ledger.acked()
+            to_postfix.attempt_log.acked(),
+            to_postroad.attempt_log.acked()
         );
         for (their, our) in theirs.providers.iter().zip(&ours.providers) {
             table += &format!(
                 "\n  {:<9}  Postfix {} | Postroad {}",
                 our.name,
-                figures(their),
-                figures(our)
+                format_stats(their),
+                format_stats(our)
             );
         }
         println!("{table}");
@@ -120,12 +120,13 @@ async fn compare(minutes: u32) {
                 "beside Postfix: {system} at {}: at most {} connections at once; refusals: {:?}",
                 provider.name,
                 provider.read(|record| record.peak_open),
-                replies(provider)
+                rejection_counts(provider)
             );
         }
     }
 
-    // The figures compare something only if both took all the mail and reached every provider.
+    // The comparison is valid only if both systems accepted all the mail and reached every
+    // provider.
     to_postfix.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     to_postroad.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     for (their, our) in theirs.providers.iter().zip(&ours.providers) {
@@ -135,7 +136,7 @@ async fn compare(minutes: u32) {
             "Postfix delivered nothing to {name}:\n{:.4000}",
             postfix.log()
         );
-        let ids = ids(our);
+        let ids = accepted_ids(our);
         assert!(!ids.is_empty(), "Postroad delivered nothing to {name}");
         let copy = ids.windows(2).find(|two| two[0] == two[1]);
         assert_eq!(copy, None, "Postroad delivered a message twice to {name}");
@@ -148,7 +149,7 @@ fn refusals_for_each_delivered_message() {
     let minutes: u32 = std::env::var("MINUTES").map_or(MINUTES, |text| {
         text.parse().expect("MINUTES is a whole number")
     });
-    postfix::installed().unwrap();
+    postfix::check_installed().unwrap();
     // Build before entering the namespace, because the build may need the network.
     program().unwrap();
     let namespace = Namespace::new().unwrap();

@@ -1,4 +1,5 @@
-//! Single messages of one tenant overtake another tenant's campaign to the same slow provider.
+//! Checks that one tenant's individual messages overtake another tenant's bulk campaign to the same
+//! slow provider.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,14 +8,15 @@ use harness::mailbox::{FakeInternet, Provider, Script};
 use harness::process::client::Outcome;
 use harness::process::{Client, Load, size};
 
-use super::relay::{self, BANK, NEWS, mail, pacing, provider_entry};
+use super::relay::{self, BANK_SENDER, NEWS_SENDER, mail_load, pacing, provider_entry};
 use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
 /// The provider's rate limit, in messages per second.
 const RATE: usize = 20;
 /// Pause between single messages.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Sessions that submit the campaign: many appends share one fsync.
+/// Number of concurrent SMTP sessions that submit the campaign. High, so that many appends share
+/// one fsync.
 const SESSIONS: usize = 100;
 const DOMAIN: &str = "slow.test";
 
@@ -46,7 +48,7 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     let begun = Instant::now();
     let load = Load {
         connections: SESSIONS,
-        ..mail(NEWS, 0..campaign, &[DOMAIN])
+        ..mail_load(NEWS_SENDER, 0..campaign, &[DOMAIN])
     };
     let mut client = Client::start(&cluster.edges, load);
     client
@@ -62,7 +64,7 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     let load = Load {
         connections: 1,
         pause: PAUSE,
-        ..mail(BANK, campaign..campaign + singles, &[DOMAIN])
+        ..mail_load(BANK_SENDER, campaign..campaign + singles, &[DOMAIN])
     };
     let mut client = Client::start(&cluster.edges, load);
     let within = PAUSE * singles as u32 + WAIT_TIMEOUT;
@@ -96,7 +98,7 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     cluster.check_all_running().unwrap();
 
     let (mut calm, mut after_the_kill) = (Vec::new(), Vec::new());
-    for (id, attempts) in client.ledger.attempts() {
+    for (id, attempts) in client.attempt_log.attempts() {
         let acked = attempts.iter().find(|one| one.outcome == Outcome::Acked);
         // A message may arrive before its client has read the 250.
         let waited = arrived[&id].saturating_duration_since(acked.unwrap().ended);

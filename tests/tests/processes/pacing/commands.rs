@@ -1,4 +1,5 @@
-//! Tests `postroad pause`, `resume` and `wait_for_explanation`, and the matching metric.
+//! Tests the pause, resume and "why" commands of the `postroad` CLI, and the metric that shows a
+//! pause.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -7,8 +8,10 @@ use harness::mailbox::{FakeInternet, Script};
 use harness::process::{Client, Cluster};
 use tokio::time::sleep;
 
-use super::relay::{self, BANK, NEWS, SHOP, mail, pacing, provider_entry};
-use super::{WAIT_TIMEOUT, eventually, ids, wait_for_deliveries};
+use super::relay::{
+    self, BANK_SENDER, NEWS_SENDER, SHOP_SENDER, mail_load, pacing, provider_entry,
+};
+use super::{WAIT_TIMEOUT, accepted_ids, eventually, wait_for_deliveries};
 use crate::config::describe_output;
 
 /// Time for a pause to reach the delivery nodes, and for mail that is not held to arrive, on a
@@ -42,28 +45,28 @@ async fn resume(cluster: &Cluster, what: &[&str]) {
 
 /// Submits messages and returns the queue ID of the first.
 async fn send(cluster: &Cluster, sender: &str, ids: Range<u64>, domain: &str) -> String {
-    let mut client = Client::start(&cluster.edges, mail(sender, ids, &[domain]));
+    let mut client = Client::start(&cluster.edges, mail_load(sender, ids, &[domain]));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    let mut attempts = client.ledger.attempts().into_values().flatten();
+    let mut attempts = client.attempt_log.attempts().into_values().flatten();
     attempts.find_map(|attempt| attempt.queued_as).unwrap()
 }
 
 /// Returns the rest of the line that starts with `label`.
-fn line<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+fn line_after_label<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(label))
 }
 
 fn line_contains(text: &str, label: &str, words: &str) -> bool {
-    line(text, label).is_some_and(|line| line.to_lowercase().contains(words))
+    line_after_label(text, label).is_some_and(|line| line.to_lowercase().contains(words))
 }
 
 /// Runs `postroad why` until its output matches, since mail takes a moment to reach a delivery
 /// node.
-async fn wait_for_explanation(cluster: &Cluster, subject: &str, fits: impl Fn(&str) -> bool) {
+async fn wait_for_explanation(cluster: &Cluster, subject: &str, matches: impl Fn(&str) -> bool) {
     let text = eventually(WAIT_TIMEOUT, async || {
         let output = cluster.postroad(&["why", subject]).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() && fits(&text) {
+        match output.status.success() && matches(&text) {
             true => Ok(text),
             false => Err(format!(
                 "postroad why {subject}: {}",
@@ -78,16 +81,18 @@ async fn wait_for_explanation(cluster: &Cluster, subject: &str, fits: impl Fn(&s
 /// Returns whether the output is complete and shows `waiting` messages held by the pause of
 /// provider `big`.
 fn explains_the_pause(text: &str, waiting: u64) -> bool {
-    let counted = line(text, "Waiting:").unwrap_or_default();
+    let counted = line_after_label(text, "Waiting:").unwrap_or_default();
     let mut numbers = counted.split(|c: char| !c.is_ascii_digit());
-    LABELS.iter().all(|label| line(text, label).is_some())
+    LABELS
+        .iter()
+        .all(|label| line_after_label(text, label).is_some())
         && line_contains(text, "Provider:", "big")
         && line_contains(text, "Held by:", "paused")
         && numbers.find_map(|number| number.parse::<u64>().ok()) == Some(waiting)
 }
 
 /// Waits until some delivery node's metrics show the provider `big` as paused, or until none does.
-async fn metric_shows_the_pause(cluster: &Cluster, wanted: bool) {
+async fn wait_for_pause_metric(cluster: &Cluster, wanted: bool) {
     eventually(WAIT_TIMEOUT, async || {
         let mut series: Vec<String> = Vec::new();
         for name in cluster.names("delivery-") {
@@ -109,45 +114,50 @@ async fn metric_shows_the_pause(cluster: &Cluster, wanted: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_provider_gets_no_mail_across_a_restart_until_it_is_resumed() {
+async fn provider_pause_survives_restart_until_resumed() {
     let internet = FakeInternet::start(vec![Script::new("big"), Script::new("other")]).unwrap();
     let (big, other) = (&internet.providers[0], &internet.providers[1]);
     // Both providers are limited. Once `other` gets mail after the restart, only the pause can be
     // holding mail for `big`.
     let entries = ["big", "other"].map(|name| provider_entry(name, "connections: 5"));
     let mut cluster = relay::cluster(1, 2, &internet, &pacing(&entries)).await;
-    send(&cluster, SHOP, 0..1, "a.big.test").await;
+    send(&cluster, SHOP_SENDER, 0..1, "a.big.test").await;
     wait_for_deliveries(big, 1, WAIT_TIMEOUT).await;
 
     pause(&cluster, &["big"]).await;
-    let id = send(&cluster, SHOP, 1..8, "a.big.test").await;
-    send(&cluster, SHOP, 100..103, "other.test").await;
+    let id = send(&cluster, SHOP_SENDER, 1..8, "a.big.test").await;
+    send(&cluster, SHOP_SENDER, 100..103, "other.test").await;
     wait_for_deliveries(other, 3, WAIT_TIMEOUT).await;
     for subject in ["a.big.test", id.as_str()] {
         wait_for_explanation(&cluster, subject, |text| explains_the_pause(text, 7)).await;
     }
-    metric_shows_the_pause(&cluster, true).await;
-    // A domain that no node has seen yet.
-    send(&cluster, BANK, 8..10, "b.big.test").await;
+    wait_for_pause_metric(&cluster, true).await;
+    // Send to a domain that no node has seen yet. The pause of its provider must hold this mail
+    // too.
+    send(&cluster, BANK_SENDER, 8..10, "b.big.test").await;
     sleep(PROPAGATION_DELAY).await;
-    assert_eq!(ids(big), [0], "mail passed the pause");
+    assert_eq!(accepted_ids(big), [0], "mail passed the pause");
 
     for name in cluster.names("") {
         cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
     }
     relay::start_all(&mut cluster).await;
-    send(&cluster, SHOP, 10..12, "a.big.test").await;
-    send(&cluster, SHOP, 103..106, "other.test").await;
+    send(&cluster, SHOP_SENDER, 10..12, "a.big.test").await;
+    send(&cluster, SHOP_SENDER, 103..106, "other.test").await;
     wait_for_deliveries(other, 6, WAIT_TIMEOUT).await;
     sleep(PROPAGATION_DELAY).await;
-    assert_eq!(ids(big), [0], "mail passed the pause after the restart");
+    assert_eq!(
+        accepted_ids(big),
+        [0],
+        "mail passed the pause after the restart"
+    );
 
     let begun = Instant::now();
     resume(&cluster, &["big"]).await;
     wait_for_deliveries(big, 12, RESUME_TIMEOUT).await;
     println!("resume big: all arrived in {:.2?}", begun.elapsed());
-    assert_eq!(ids(big), (0..12).collect::<Vec<u64>>());
-    metric_shows_the_pause(&cluster, false).await;
+    assert_eq!(accepted_ids(big), (0..12).collect::<Vec<u64>>());
+    wait_for_pause_metric(&cluster, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,35 +168,43 @@ async fn pausing_tenant_or_class_does_not_affect_other_mail() {
     // The senders differ only in the paused attribute. In each round four messages are delivered
     // and four wait.
     for (first, what, held) in [
-        (0_u64, ["--tenant", "bank"], BANK),
-        (8, ["--class", "bulk"], NEWS),
+        (0_u64, ["--tenant", "bank"], BANK_SENDER),
+        (8, ["--class", "bulk"], NEWS_SENDER),
     ] {
         let (middle, end) = (first + 4, first + 8);
         pause(&cluster, &what).await;
         let id = send(&cluster, held, middle..end, "plain.test").await;
-        send(&cluster, SHOP, first..middle, "plain.test").await;
+        send(&cluster, SHOP_SENDER, first..middle, "plain.test").await;
         wait_for_deliveries(provider, middle as usize, WAIT_TIMEOUT).await;
         wait_for_explanation(&cluster, &id, |text| {
             line_contains(text, "Held by:", "paused")
         })
         .await;
         sleep(PROPAGATION_DELAY).await;
-        assert_eq!(ids(provider), (0..middle).collect::<Vec<u64>>(), "{what:?}");
+        assert_eq!(
+            accepted_ids(provider),
+            (0..middle).collect::<Vec<u64>>(),
+            "{what:?}"
+        );
 
         let begun = Instant::now();
         resume(&cluster, &what).await;
         wait_for_deliveries(provider, end as usize, RESUME_TIMEOUT).await;
         println!("resume {what:?}: all arrived in {:.2?}", begun.elapsed());
-        assert_eq!(ids(provider), (0..end).collect::<Vec<u64>>(), "{what:?}");
+        assert_eq!(
+            accepted_ids(provider),
+            (0..end).collect::<Vec<u64>>(),
+            "{what:?}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn why_names_the_field_that_sets_a_rate() {
+async fn why_command_names_the_field_that_sets_a_rate_limit() {
     let internet = FakeInternet::start(vec![Script::new("slow")]).unwrap();
     let field = pacing(&[provider_entry("slow", "messagesPerSecond: 1")]);
     let cluster = relay::cluster(1, 2, &internet, &field).await;
-    send(&cluster, SHOP, 0..100, "slow.test").await;
+    send(&cluster, SHOP_SENDER, 0..100, "slow.test").await;
     wait_for_deliveries(&internet.providers[0], 1, WAIT_TIMEOUT).await;
     wait_for_explanation(&cluster, "slow.test", |text| {
         line_contains(text, "Provider:", "slow")

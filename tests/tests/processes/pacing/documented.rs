@@ -11,7 +11,8 @@ use harness::mailbox::{Answer, Mx, Script, Step};
 
 /// Assumed time for a provider to accept a message, including the round trip.
 const DELAY: Duration = Duration::from_millis(150);
-/// Assumed burst size of each provider. `RATE` is the sustained rate in messages per second.
+/// Assumed burst size of each provider, in messages. `RATE` is the sustained rate in messages per
+/// second.
 const BURST: u32 = 300;
 const RATE: u32 = 3;
 /// Assumed connection limit of Gmail, Microsoft and Yahoo. Equals Postfix's default per domain, so
@@ -21,24 +22,25 @@ const CONNECTIONS: usize = 20;
 /// Google asks senders to pause this long after a 4.7.28. The fake assumes that it rejects mail for
 /// the same time.
 const GMAIL_PENALTY: Duration = Duration::from_secs(600);
-/// Published by Yahoo.
+/// Maximum messages per connection, as published by Yahoo.
 const YAHOO_MESSAGES_PER_CONNECTION: usize = 20;
-/// Recommended by Orange. The fake assumes that Orange enforces these numbers.
+/// Maximum concurrent connections, as recommended by Orange. The fake assumes that Orange enforces
+/// this and its recommended messages per connection.
 const ORANGE_CONNECTIONS: usize = 2;
 const ORANGE_MESSAGES_PER_CONNECTION: usize = 100;
 
-const GMAIL_RATE: &str = "421-4.7.28 Gmail has detected an unusual rate of email. To protect our users from\r\n\
+const GMAIL_RATE_REPLY: &str = "421-4.7.28 Gmail has detected an unusual rate of email. To protect our users from\r\n\
      421 4.7.28 spam, email has been temporarily rate limited.";
-const GMAIL_CONNECTIONS: &str = "421 4.7.0 Try again later, closing connection.";
-const MICROSOFT_RATE: &str = "451 4.7.650 The mail server [127.0.0.1] has been temporarily rate limited due to IP reputation. \
+const GMAIL_CONNECTIONS_REPLY: &str = "421 4.7.0 Try again later, closing connection.";
+const MICROSOFT_RATE_REPLY: &str = "451 4.7.650 The mail server [127.0.0.1] has been temporarily rate limited due to IP reputation. \
      For e-mail delivery information, see https://aka.ms/postmaster (S775)";
-const MICROSOFT_CONNECTIONS: &str =
+const MICROSOFT_CONNECTIONS_REPLY: &str =
     "421 RP-003 The sending IP exceeded a connection limit tied to reputation.";
-const YAHOO_VOLUME: &str = "421 4.7.0 [TSS04] Messages from 127.0.0.1 temporarily deferred due to unexpected volume or user \
+const YAHOO_VOLUME_REPLY: &str = "421 4.7.0 [TSS04] Messages from 127.0.0.1 temporarily deferred due to unexpected volume or user \
      complaints - 4.16.55.1; see https://postmaster.yahooinc.com/error-codes";
-const ORANGE_TOO_MANY: &str = "421 mwinf5c79 ME Trop de connexions, veuillez verifier votre configuration. \
+const ORANGE_CONNECTIONS_REPLY: &str = "421 mwinf5c79 ME Trop de connexions, veuillez verifier votre configuration. \
      Too many connections, slow down. OFR005_104 [104]";
-const ORANGE_RATE: &str =
+const ORANGE_RATE_REPLY: &str =
     "421 Service refuse. Veuillez essayer plus tard. Service refused, please try later. OFR004_105";
 
 /// Returns a message count that exceeds a provider's allowance for `minutes` by a third.
@@ -49,22 +51,22 @@ pub fn more_than_allowed(minutes: u32) -> u64 {
 /// A token bucket that begins full.
 struct TokenBucket {
     tokens: f64,
-    at: Instant,
+    updated_at: Instant,
 }
 
 impl TokenBucket {
     fn new() -> TokenBucket {
         TokenBucket {
             tokens: f64::from(BURST),
-            at: Instant::now(),
+            updated_at: Instant::now(),
         }
     }
 
     /// Takes a token if there is one. A refusal costs none.
     fn take(&mut self, now: Instant) -> bool {
-        let earned = (now - self.at).as_secs_f64() * f64::from(RATE);
+        let earned = (now - self.updated_at).as_secs_f64() * f64::from(RATE);
         self.tokens = (self.tokens + earned).min(f64::from(BURST));
-        self.at = now;
+        self.updated_at = now;
         let granted = self.tokens >= 1.0;
         if granted {
             self.tokens -= 1.0;
@@ -96,11 +98,11 @@ fn gmail() -> Script {
     ];
     let (mut allowance, mut refused_until) = (TokenBucket::new(), Instant::now());
     script("gmail", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(GMAIL_CONNECTIONS),
-        Step::Message if now < refused_until => Answer::Refuse(GMAIL_RATE),
+        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(GMAIL_CONNECTIONS_REPLY),
+        Step::Message if now < refused_until => Answer::Refuse(GMAIL_RATE_REPLY),
         Step::Message if !allowance.take(now) => {
             refused_until = now + GMAIL_PENALTY;
-            Answer::Refuse(GMAIL_RATE)
+            Answer::Refuse(GMAIL_RATE_REPLY)
         }
         _ => Answer::Take,
     })
@@ -113,8 +115,10 @@ fn microsoft() -> Script {
     ];
     let mut allowance = TokenBucket::new();
     script("microsoft", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(MICROSOFT_CONNECTIONS),
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(MICROSOFT_RATE),
+        Step::Greeting { open } if open > CONNECTIONS => {
+            Answer::Refuse(MICROSOFT_CONNECTIONS_REPLY)
+        }
+        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(MICROSOFT_RATE_REPLY),
         _ => Answer::Take,
     })
 }
@@ -127,9 +131,9 @@ fn yahoo() -> Script {
     ];
     let mut allowance = TokenBucket::new();
     script("yahoo", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(YAHOO_VOLUME),
+        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(YAHOO_VOLUME_REPLY),
         Step::Mail { delivered } if delivered >= YAHOO_MESSAGES_PER_CONNECTION => Answer::HangUp,
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(YAHOO_VOLUME),
+        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(YAHOO_VOLUME_REPLY),
         _ => Answer::Take,
     })
 }
@@ -138,14 +142,16 @@ fn orange() -> Script {
     let hosts = ["smtp-in.orange.fr", "smtp-in2.orange.fr"];
     let mut allowance = TokenBucket::new();
     script("orange", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > ORANGE_CONNECTIONS => Answer::Refuse(ORANGE_TOO_MANY),
+        Step::Greeting { open } if open > ORANGE_CONNECTIONS => {
+            Answer::Refuse(ORANGE_CONNECTIONS_REPLY)
+        }
         Step::Mail { delivered } if delivered >= ORANGE_MESSAGES_PER_CONNECTION => Answer::HangUp,
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(ORANGE_RATE),
+        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(ORANGE_RATE_REPLY),
         _ => Answer::Take,
     })
 }
 
-/// New instances of all four.
+/// Returns new instances of the Gmail, Microsoft, Yahoo and Orange fakes.
 pub fn scripts() -> Vec<Script> {
     vec![gmail(), microsoft(), yahoo(), orange()]
 }

@@ -4,16 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{FakeInternet, Provider, Record, Script};
+use harness::mailbox::{FakeInternet, Provider, ProviderActivity, Script};
 use harness::process::{Client, Cluster, size};
 use tokio::time::{sleep, sleep_until};
 
-use super::relay::{self, SHOP, mail, pacing, provider_entry};
+use super::relay::{self, SHOP_SENDER, mail_load, pacing, provider_entry};
 use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
 /// The provider's rate limit, in messages per second.
 const RATE: usize = 10;
-/// Messages beyond what the rate lets through, so that the surviving nodes never run dry.
+/// Number of messages sent beyond what the rate limit allows, so that the surviving delivery nodes
+/// always have mail to send.
 const BACKLOG: u64 = 1_500;
 /// How long the leader stays dead: longer than an election takes.
 const LEADER_DOWNTIME: Duration = Duration::from_secs(3);
@@ -22,7 +23,7 @@ const DOMAINS: [&str; 4] = ["a.big.test", "b.big.test", "c.big.test", "d.big.tes
 /// Kills a delivery node that has a connection to the provider.
 async fn kill_connected_node(cluster: &mut Cluster, provider: &Provider) {
     let name = eventually(WAIT_TIMEOUT, async || {
-        for host in provider.read(Record::open_ehlo_names) {
+        for host in provider.read(ProviderActivity::open_ehlo_names) {
             let name = host.split('.').next().unwrap_or_default();
             if cluster.process(name).is_ok() {
                 return Ok(name.to_owned());
@@ -35,14 +36,14 @@ async fn kill_connected_node(cluster: &mut Cluster, provider: &Provider) {
 }
 
 /// Returns how many nodes had delivered mail by `until`.
-fn nodes(record: &Record, until: Instant) -> usize {
+fn delivering_node_count(record: &ProviderActivity, until: Instant) -> usize {
     let accepted = record.accepted.iter().filter(|one| one.at <= until);
     let names: BTreeSet<&str> = accepted.map(|one| one.ehlo_name.as_str()).collect();
     names.len()
 }
 
 /// Runs the scenario. Returns the provider's record and the time of the first kill.
-async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
+async fn run_limit_scenario(connections: usize, delay: Duration) -> (ProviderActivity, Instant) {
     let seconds: u64 = size(25, 600);
     let time = Duration::from_secs(seconds);
     let script = Script {
@@ -56,7 +57,7 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
     let mut cluster = relay::cluster(3, 6, &internet, &field).await;
     let admin = cluster.admin().unwrap();
     let count = seconds * RATE as u64 + BACKLOG;
-    let mut client = Client::start(&cluster.edges, mail(SHOP, 0..count, &DOMAINS));
+    let mut client = Client::start(&cluster.edges, mail_load(SHOP_SENDER, 0..count, &DOMAINS));
     wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
     let first = provider.read(|record| record.accepted[0].at);
     let at_percent = |percent: u32| sleep_until((first + time * percent / 100).into());
@@ -101,8 +102,8 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
         gaps.max().unwrap_or_default(),
         record.peak_open,
         record.connections.len(),
-        nodes(&record, end),
-        nodes(&record, first_kill),
+        delivering_node_count(&record, end),
+        delivering_node_count(&record, first_kill),
     );
     assert!(
         record.peak_open <= connections,
@@ -115,16 +116,16 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_hold_with_five_connections() {
-    // So slow that one connection cannot use the rate.
-    run(5, Duration::from_millis(200)).await;
+    // The provider replies so slowly that one connection alone cannot reach the rate limit.
+    run_limit_scenario(5, Duration::from_millis(200)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_hold_with_one_connection() {
-    let (record, first_kill) = run(1, Duration::from_millis(20)).await;
+    let (record, first_kill) = run_limit_scenario(1, Duration::from_millis(20)).await;
     let (mut all, mut to_another) = (Vec::new(), Vec::new());
     for two in record.connections.windows(2) {
-        let free = two[1].begun - two[0].ended.unwrap();
+        let free = two[1].started - two[0].ended.unwrap();
         all.push(free);
         if two[0].ehlo_name != two[1].ehlo_name {
             to_another.push(free);
@@ -135,7 +136,11 @@ async fn limits_hold_with_one_connection() {
         percentiles(all),
         percentiles(to_another)
     );
-    // At full size, the connection slot has time to rotate between nodes before a kill frees it.
+    // More than one node must get to use the single allowed connection. At full size, this must
+    // happen before the first kill frees it.
     let until = size(Instant::now(), first_kill);
-    assert!(nodes(&record, until) > 1, "one node kept the slot");
+    assert!(
+        delivering_node_count(&record, until) > 1,
+        "one node kept the slot"
+    );
 }

@@ -2,18 +2,20 @@
 
 use std::time::Instant;
 
-use harness::child::cpu;
+use harness::child::process_tree_cpu_time;
 use harness::mailbox::{FakeInternet, Mx, Provider, Script};
 use harness::process::{Client, Load, size};
 
-use super::relay::{SHOP, Up, mail, pacing, provider_entry};
-use super::{WAIT_TIMEOUT, eventually, ids};
+use super::relay::{SHOP_SENDER, SingleProcessRelay, mail_load, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, accepted_ids, eventually};
 
 const PROVIDERS: usize = 20;
-/// Sessions that submit the mail: many appends share one fsync.
+/// Number of concurrent SMTP sessions that submit the mail. High, so that many appends share one
+/// fsync.
 const SESSIONS: usize = 50;
 
-/// Every second provider gives each domain an MX name of its own, as Microsoft 365 does.
+/// Returns the script of fake provider `number`. Every second provider gives each domain its own MX
+/// name, as Microsoft 365 does.
 fn script(number: usize) -> Script {
     let mut script = Script::new(&format!("p{number}"));
     if number % 2 == 1 {
@@ -31,16 +33,16 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
     let limits = format!("messagesPerSecond: {rate}");
     let entry = |provider: &Provider| provider_entry(&provider.name, &limits);
     let entries: Vec<String> = providers.iter().map(entry).collect();
-    let mut up = Up::start(&internet, &pacing(&entries)).await;
+    let mut up = SingleProcessRelay::start(&internet, &pacing(&entries)).await;
 
     let domain = |number: usize| format!("d{number}.p{}.test", number % PROVIDERS);
     let load = Load {
         connections: SESSIONS,
         domains: (0..count).map(domain).collect(),
-        ..mail(SHOP, 0..count as u64, &[])
+        ..mail_load(SHOP_SENDER, 0..count as u64, &[])
     };
     let (pid, within) = (up.process.pid(), WAIT_TIMEOUT * size(2, 20));
-    let (idle_memory, idle_cpu) = (up.process.memory().unwrap(), cpu(&[pid]));
+    let (idle_memory, idle_cpu) = (up.process.memory().unwrap(), process_tree_cpu_time(&[pid]));
     let begun = Instant::now();
     Client::start(&[up.edge], load)
         .wait_until_done(within)
@@ -55,7 +57,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
         }
     })
     .await;
-    let (took, used) = (begun.elapsed(), cpu(&[pid]) - idle_cpu);
+    let (took, used) = (begun.elapsed(), process_tree_cpu_time(&[pid]) - idle_cpu);
     println!(
         "{count} destinations at {PROVIDERS} providers, {rate} a second each: accepted in {accepted:.1?}, delivered in {took:.1?} \
          (the rates allow {:.1} s); CPU {:.2?} a message; resident memory {} MiB at the start, {} MiB at the peak",
@@ -67,12 +69,12 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
 
     // Stop the relay, so that no duplicate can follow.
     up.process.terminate().unwrap();
-    up.process.end(WAIT_TIMEOUT).await.unwrap();
+    up.process.wait_for_exit(WAIT_TIMEOUT).await.unwrap();
     for (number, provider) in providers.iter().enumerate() {
         let (name, record) = (&provider.name, provider.record());
         let sent: Vec<u64> = (number as u64..count as u64).step_by(PROVIDERS).collect();
         assert!(
-            ids(provider) == sent,
+            accepted_ids(provider) == sent,
             "{name} did not get each of its {} messages once, but {} in all",
             sent.len(),
             record.accepted.len()

@@ -23,20 +23,20 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls until the check succeeds. Panics with the last error on timeout.
-async fn eventually<T>(within: Duration, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
+async fn eventually<T>(timeout: Duration, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
         match check().await {
             Ok(value) => return value,
-            Err(last) => assert!(begun.elapsed() < within, "after {within:?}: {last}"),
+            Err(last) => assert!(begun.elapsed() < timeout, "after {timeout:?}: {last}"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until a provider has accepted `count` messages.
-async fn wait_for_deliveries(provider: &Provider, count: usize, within: Duration) {
-    eventually(within, async || match provider.delivered() {
+async fn wait_for_deliveries(provider: &Provider, count: usize, timeout: Duration) {
+    eventually(timeout, async || match provider.delivered() {
         got if got >= count => Ok(()),
         got => Err(format!("{} has {got} of {count} messages", provider.name)),
     })
@@ -44,7 +44,7 @@ async fn wait_for_deliveries(provider: &Provider, count: usize, within: Duration
 }
 
 /// Returns the sorted IDs of the messages that a provider accepted, including duplicates.
-fn ids(provider: &Provider) -> Vec<u64> {
+fn accepted_ids(provider: &Provider) -> Vec<u64> {
     let accepted = provider.record().accepted;
     let mut ids: Vec<u64> = accepted.iter().map(|one| one.id().unwrap()).collect();
     ids.sort_unstable();

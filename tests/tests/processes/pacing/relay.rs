@@ -1,4 +1,5 @@
-//! The relay under test, as a cluster or as `postroad up`, and the mail that it is given.
+//! Starts the relay for the rate-limit tests, as a cluster or as `postroad up`, and builds the mail
+//! that is sent through it.
 
 use std::path::Path;
 
@@ -13,25 +14,26 @@ use tokio::net::TcpStream;
 use super::{WAIT_TIMEOUT, eventually};
 
 /// A sender of the tenant `shop`, class `default`.
-pub const SHOP: &str = "orders@shop.test";
+pub const SHOP_SENDER: &str = "orders@shop.test";
 /// A sender of the tenant `shop`, class `bulk`.
-pub const NEWS: &str = "news@news.test";
+pub const NEWS_SENDER: &str = "news@news.test";
 /// A sender of the tenant `bank`, class `default`.
-pub const BANK: &str = "alerts@bank.test";
+pub const BANK_SENDER: &str = "alerts@bank.test";
 
-/// An entry of `spec.pacing.providers` for the hosts of [`Script::new`].
+/// Returns the YAML for an entry of `spec.pacing.providers` that applies `limits` to the hosts of
+/// [`Script::new`].
 pub fn provider_entry(name: &str, limits: &str) -> String {
     let suffix = Script::suffix(name);
     format!("{{name: {name}, mx: [{suffix}], limits: {{{limits}}}}}")
 }
 
-/// The field `pacing` of the RelayCluster, with these providers.
+/// Returns the YAML for the RelayCluster's `spec.pacing` field, with these provider entries.
 pub fn pacing(providers: &[String]) -> String {
     format!("pacing: {{providers: [{}]}}", providers.join(", "))
 }
 
 /// Writes the three sender domains, and a RelayCluster with the optional extra `field`.
-fn declare(dir: &Path, field: &str) {
+fn write_resources(dir: &Path, field: &str) {
     let mut all = format!(
         "\
 apiVersion: postroad.dev/v1alpha1
@@ -61,9 +63,9 @@ spec: {{limits: {{connectionsPerSource: 1000}}}}
 }
 
 /// Returns a load of bodyless messages with these IDs, sent round-robin to `domains`.
-pub fn mail(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
+pub fn mail_load(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
     Load {
-        first: ids.start,
+        first_id: ids.start,
         sender: sender.to_owned(),
         size_range: (0, 0),
         ..Load::new(ids.end - ids.start, domains)
@@ -85,10 +87,10 @@ pub async fn cluster(
     };
     let port = internet.smtp_port.to_string();
     for number in 1..=deliveries {
-        spec = spec.with(&format!("delivery-{number}"), &["--smtp-port", &port]);
+        spec = spec.with_args(&format!("delivery-{number}"), &["--smtp-port", &port]);
     }
     let mut cluster = Cluster::prepare(spec).unwrap();
-    declare(&cluster.files(), field);
+    write_resources(&cluster.resources_dir(), field);
     let resolver = internet.resolver.to_string();
     for name in cluster.names("delivery-") {
         cluster
@@ -105,25 +107,25 @@ pub async fn start_all(cluster: &mut Cluster) {
         cluster.spawn(&name).unwrap();
     }
     for name in cluster.names("") {
-        cluster.ready(&name).await.unwrap();
+        cluster.wait_until_ready(&name).await.unwrap();
     }
 }
 
 /// A running `postroad up`.
-pub struct Up {
+pub struct SingleProcessRelay {
     // Declared before the directory, so that the process stops before it is deleted.
     pub process: Process,
     pub edge: u16,
     _dir: TempDir,
 }
 
-impl Up {
+impl SingleProcessRelay {
     /// Starts a relay that uses only the name server of `internet`.
-    pub async fn start(internet: &FakeInternet, field: &str) -> Up {
+    pub async fn start(internet: &FakeInternet, field: &str) -> SingleProcessRelay {
         let (dir, edge) = (tempfile::tempdir().unwrap(), free_port().unwrap());
         let (files, log) = (dir.path().join("files"), dir.path().join("up.log"));
         std::fs::create_dir(&files).unwrap();
-        declare(&files, field);
+        write_resources(&files, field);
         let args = [
             "up".to_owned(),
             format!("--data={}", dir.path().join("data").display()),
@@ -142,7 +144,7 @@ impl Up {
             connected.map_err(|error| format!("postroad up does not listen: {error}"))
         })
         .await;
-        Up {
+        SingleProcessRelay {
             process,
             edge,
             _dir: dir,

@@ -11,13 +11,13 @@ use harness::process::size;
 use super::receiver::listen;
 use super::relay::{Relay, eventually};
 
-/// The pause after each turn. A relay's settles and flushes would otherwise slow down the next
-/// one's turn.
-const SETTLE: Duration = Duration::from_secs(2);
-/// Target duration of one turn.
-const TURN: Duration = Duration::from_secs(3);
+/// Pause after each relay's measurement turn, so that its remaining settles and flushes do not slow
+/// down the next relay's turn.
+const PAUSE_AFTER_TURN: Duration = Duration::from_secs(2);
+/// Target duration of one relay's measurement turn.
+const TURN_DURATION: Duration = Duration::from_secs(3);
 /// Number of warm-up messages, which also calibrate the size of a turn.
-const WARM_UP: u64 = 2_000;
+const WARM_UP_MESSAGES: u64 = 2_000;
 
 /// Returns the CPU seconds of all nodes, including work between turns.
 fn cpu_seconds(relay: &mut Relay) -> f64 {
@@ -59,11 +59,13 @@ async fn mail_throughput_with_a_sink_and_without() {
         let relay = Relay::start(3, 1, 4).await;
         if let Some(port) = port {
             relay.allow_loopback();
-            relay.declare(&format!("http://127.0.0.1:{port}"), "").await;
+            relay
+                .declare_webhook(&format!("http://127.0.0.1:{port}"), "")
+                .await;
         }
         let start = Instant::now();
-        relay.send(WARM_UP).await;
-        count = (WARM_UP as f64 * TURN.div_duration_f64(start.elapsed())) as u64;
+        relay.send(WARM_UP_MESSAGES).await;
+        count = (WARM_UP_MESSAGES as f64 * TURN_DURATION.div_duration_f64(start.elapsed())) as u64;
         relays.push(relay);
     }
     let cpu_before: Vec<f64> = relays.iter_mut().map(cpu_seconds).collect();
@@ -75,7 +77,7 @@ async fn mail_throughput_with_a_sink_and_without() {
             let start = Instant::now();
             relays[turn].send(count).await;
             seconds[turn] = start.elapsed().as_secs_f64();
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(PAUSE_AFTER_TURN).await;
             // Late webhooks must not slow down the next relay's turn.
             let events = 2 * relays[2].next_hop.count() as u64;
             eventually("the events", async || {

@@ -31,7 +31,7 @@ impl Inbox {
         std::mem::take(&mut *self.0.lock())
     }
 
-    /// The events in the order of their first arrival, without test events.
+    /// Returns the received events in order of first arrival, without duplicates or test events.
     pub fn events(&self) -> Vec<Value> {
         let requests = self.0.lock().clone();
         let events = requests
@@ -44,7 +44,8 @@ impl Inbox {
     }
 }
 
-/// A self-signed certificate for 127.0.0.1 in PEM, and a server's settings with it.
+/// Generates a self-signed certificate for 127.0.0.1. Returns it as PEM, with a TLS server config
+/// that uses it.
 pub fn certificate() -> (String, Arc<ServerConfig>) {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
@@ -57,7 +58,8 @@ pub fn certificate() -> (String, Arc<ServerConfig>) {
     (made.cert.pem(), Arc::new(config.unwrap()))
 }
 
-/// Listens until the process ends. `answer` gives each request's status.
+/// Starts a webhook receiver that runs until the process exits. `answer` returns the HTTP status
+/// for each request.
 pub fn listen(
     port: u16,
     tls: Option<Arc<ServerConfig>>,

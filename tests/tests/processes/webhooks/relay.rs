@@ -16,8 +16,8 @@ pub fn page() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/webhooks.md")).unwrap()
 }
 
-/// The first block of a language in a section of the page.
-pub fn block(section: &str, language: &str) -> String {
+/// Returns the first `language` code block in a section of `docs/webhooks.md`.
+pub fn code_block(section: &str, language: &str) -> String {
     let page = page();
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).unwrap();
     let (_, rest) = rest.split_once(&format!("```{language}\n")).unwrap();
@@ -54,26 +54,29 @@ impl Relay {
         let cluster = Cluster::start(spec).await.unwrap();
         let made = Command::new("bash")
             .arg("-ec")
-            .arg(block("Declare a sink", "sh"))
-            .current_dir(cluster.files())
+            .arg(code_block("Declare a sink", "sh"))
+            .current_dir(cluster.resources_dir())
             .status();
         assert!(made.unwrap().success());
         Relay { cluster, next_hop }
     }
 
     pub fn secret(&self, file: &str) -> PathBuf {
-        self.cluster.files().join("secrets/orders-hook").join(file)
+        self.cluster
+            .resources_dir()
+            .join("secrets/orders-hook")
+            .join(file)
     }
 
     /// Atomically replaces a resource file.
     pub fn write(&self, file: &str, text: &str) {
-        let staged = self.cluster.files().with_file_name("staged");
+        let staged = self.cluster.resources_dir().with_file_name("staged");
         fs::write(&staged, text).unwrap();
-        fs::rename(staged, self.cluster.files().join(file)).unwrap();
+        fs::rename(staged, self.cluster.resources_dir().join(file)).unwrap();
     }
 
     pub fn allow_loopback(&self) {
-        let all = fs::read_to_string(self.cluster.files().join("all.yaml")).unwrap();
+        let all = fs::read_to_string(self.cluster.resources_dir().join("all.yaml")).unwrap();
         self.write(
             "all.yaml",
             &all.replace(
@@ -84,8 +87,8 @@ impl Relay {
     }
 
     /// Creates the EventSink `orders` with an extra spec line, and waits until it is listed.
-    pub async fn declare(&self, url: &str, line: &str) {
-        let sink = block("Declare a sink", "yaml").replace("https://shop.example", url);
+    pub async fn declare_webhook(&self, url: &str, line: &str) {
+        let sink = code_block("Declare a sink", "yaml").replace("https://shop.example", url);
         assert!(sink.contains(url));
         self.write("sink.yaml", &format!("{sink}  {line}\n"));
         eventually("the sink", async || self.status().await.is_object()).await;
@@ -101,7 +104,8 @@ impl Relay {
         }
     }
 
-    /// The first sink of `sink list`, or null.
+    /// Returns the first webhook's entry in `postroad sink list`, or JSON null if there is none or
+    /// the command fails.
     pub async fn status(&self) -> Value {
         let listed = self.run("postroad sink list -o json").await;
         listed.map_or(Value::Null, |text| {
@@ -113,7 +117,7 @@ impl Relay {
     pub async fn send(&self, count: u64) {
         let (began, first) = (Instant::now(), self.next_hop.count() as u64);
         let load = Load {
-            first,
+            first_id: first,
             connections: 32,
             ..Load::new(count, &[DOMAIN])
         };

@@ -47,16 +47,17 @@ impl Answer {
         if reply.is_success() {
             return Answer::Accepted;
         }
-        let about = FailureScope::classify(reply, Stage::Rcpt, NextHop::Declared);
+        let scope = FailureScope::classify(reply, Stage::Rcpt, NextHop::Declared);
         let is_address = match reply.enhanced {
-            // RFC 3463 section 3.2: X.1.7 and X.1.8 are about the sender's.
+            // X.1.7 and X.1.8 concern the sender's address, not the recipient's (RFC 3463 section
+            // 3.2).
             Some(code) if code.subject == 1 => !matches!(code.detail, 7 | 8),
-            // Section 3.8: policy.
+            // X.7.X is a policy rejection, not an address error (RFC 3463 section 3.8).
             Some(code) if code.subject == 7 => false,
             None if is_about_sender(&reply.text) => false,
             _ => matches!(reply.code, 550 | 551 | 553),
         };
-        if !reply.is_permanent() || about != FailureScope::Message || !is_address {
+        if !reply.is_permanent() || scope != FailureScope::Message || !is_address {
             return Answer::Unanswered;
         }
         let plain = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
@@ -86,8 +87,8 @@ impl Answer {
     }
 }
 
-/// Returns true if reply text without an enhanced code is about the sender, which differs from the
-/// real message's sender.
+/// Returns true if the text of a reply suggests that the sender was rejected, not the recipient.
+/// Recipient checks use the null sender, so such a rejection need not apply to the real message.
 fn is_about_sender(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["sender", "bounce", "spf", "dmarc"]
@@ -101,31 +102,31 @@ pub(crate) type CacheKey = (Arc<[Target]>, Option<Mailbox>);
 /// Cache of recipient check results.
 #[derive(Debug, Default)]
 pub(crate) struct AnswerCache {
-    known: HashMap<CacheKey, (Answer, Instant)>,
+    entries: HashMap<CacheKey, (Answer, Instant)>,
     /// Keys in insertion order, for eviction.
     order: VecDeque<(CacheKey, Instant)>,
 }
 
 impl AnswerCache {
-    pub fn get(&self, about: &CacheKey, now: Instant) -> Option<Answer> {
-        let (answer, inserted_at) = self.known.get(about)?;
+    pub fn get(&self, key: &CacheKey, now: Instant) -> Option<Answer> {
+        let (answer, inserted_at) = self.entries.get(key)?;
         (now < *inserted_at + answer.ttl()).then(|| answer.clone())
     }
 
-    pub fn put(&mut self, about: CacheKey, answer: Answer, now: Instant) {
-        self.order.push_back((about.clone(), now));
-        self.known.insert(about, (answer, now));
+    pub fn put(&mut self, key: CacheKey, answer: Answer, now: Instant) {
+        self.order.push_back((key.clone(), now));
+        self.entries.insert(key, (answer, now));
         while self.order.len() > ANSWERS_MAX {
             let Some((oldest, inserted_at)) = self.order.pop_front() else {
                 return;
             };
             // The entry may have been refreshed since.
             if self
-                .known
+                .entries
                 .get(&oldest)
                 .is_some_and(|(_, last)| *last == inserted_at)
             {
-                self.known.remove(&oldest);
+                self.entries.remove(&oldest);
             }
         }
     }
@@ -202,6 +203,6 @@ mod tests {
             answers.put(about(n), Answer::Accepted, later);
         }
         assert_eq!(known(&answers, 2), [true, false, false], "asked again");
-        assert!(answers.known.len() <= ANSWERS_MAX && answers.order.len() == ANSWERS_MAX);
+        assert!(answers.entries.len() <= ANSWERS_MAX && answers.order.len() == ANSWERS_MAX);
     }
 }

@@ -20,12 +20,12 @@ use super::trust;
 
 /// Maximum size of a reply in bytes. An EHLO reply has a few hundred.
 const REPLY_BYTES_MAX: u64 = 16 << 10;
-/// Short enough to leave time for the next host if one is down.
+/// TCP connect timeout. Short enough to leave time to try the next host if one is down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for QUIT. No client waits for it.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// Why a session with a server failed. Each message follows the server's name.
 #[derive(Debug, thiserror::Error)]
@@ -61,9 +61,9 @@ fn describe_handshake_error(error: &io::Error) -> String {
 /// An SMTP or LMTP session that is ready for MAIL. Any error leaves the connection unusable.
 #[derive(Debug)]
 pub(super) struct Connection {
-    wire: BufReader<Wire>,
+    wire: BufReader<Transport>,
     target: Target,
-    /// The CA bundles under which it was opened.
+    /// The CA bundles that were trusted when the connection was opened.
     ca_bundles: Vec<CaBundle>,
     /// Server name for logs and errors.
     pub server: String,
@@ -92,7 +92,7 @@ impl Connection {
         if target.tls == TlsPolicy::Implicit {
             connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
         }
-        connection.reply().await.and_then(require_success)?;
+        connection.read_reply().await.and_then(require_success)?;
         let offered = connection.hello(hostname).await?;
         if offered.starttls && !matches!(target.tls, TlsPolicy::Off | TlsPolicy::Implicit) {
             connection
@@ -109,7 +109,7 @@ impl Connection {
 
     /// Returns true if a new connection to the same target would use the same CA bundles.
     pub fn has_current_trust(&self, catalog: &Catalog) -> bool {
-        trust::bundles(&self.target, catalog).as_ref() == Ok(&self.ca_bundles)
+        trust::trusted_ca_bundles(&self.target, catalog).as_ref() == Ok(&self.ca_bundles)
     }
 
     /// Performs the TLS handshake, discarding any unread plaintext (RFC 3207 section 4.2).
@@ -144,7 +144,7 @@ impl Connection {
         let verb = if self.target.lmtp { "LHLO" } else { "EHLO" };
         let reply = self.command(&format!("{verb} {hostname}")).await?;
         if reply.is_permanent() && !self.target.lmtp {
-            // RFC 5321 section 3.2.
+            // Fall back to HELO if the server rejects EHLO (RFC 5321 section 3.2).
             self.command(&format!("HELO {hostname}"))
                 .await
                 .and_then(require_success)?;
@@ -184,10 +184,10 @@ impl Connection {
             .await
             .map_err(SessionError::Io)?;
         self.wire.flush().await.map_err(SessionError::Io)?;
-        self.reply().await
+        self.read_reply().await
     }
 
-    async fn reply(&mut self) -> Result<Reply, SessionError> {
+    async fn read_reply(&mut self) -> Result<Reply, SessionError> {
         let mut parser = ReplyParser::default();
         let mut input = (&mut self.wire).take(REPLY_BYTES_MAX);
         loop {

@@ -1,10 +1,14 @@
-//! Which CA bundles apply to the connection of a recipient check.
+//! Selects the CA bundles that verify the server's certificate during a recipient check.
 
 use net::tls::MissingCa;
 use resource::{CaBundle, Catalog, Target};
 
-/// The bundles of the delivery pools, and the one that the target names.
-pub(super) fn bundles(target: &Target, catalog: &Catalog) -> Result<Vec<CaBundle>, MissingCa> {
+/// Returns the CA bundles to trust for `target`: those of all delivery pools, plus the one that the
+/// target names, if any.
+pub(super) fn trusted_ca_bundles(
+    target: &Target,
+    catalog: &Catalog,
+) -> Result<Vec<CaBundle>, MissingCa> {
     let mut bundles = catalog.pool_ca_bundles();
     if let Some(name) = &target.ca {
         let own = catalog.ca_bundle(name);

@@ -8,38 +8,40 @@ use keys::FileStamp;
 
 use super::{PAIRS_MAX, TOP_LEVEL_NAME};
 
-/// The certificate chain, PEM, leaf first.
-pub(super) const CERTIFICATE: &str = "tls.crt";
-/// The private key, PEM.
-pub(super) const KEY: &str = "tls.key";
+/// Name of the PEM file with the certificate chain, leaf first.
+pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
+/// Name of the PEM file with the private key.
+pub(super) const KEY_FILE: &str = "tls.key";
 
-/// The issuing root CA, PEM, if clients already trust it.
-pub(super) const ROOT_CA: &str = "ca.crt";
+/// Name of the optional PEM file with the issuing root CA, for a private root that clients already
+/// trust.
+pub(super) const ROOT_CA_FILE: &str = "ca.crt";
 
-/// The pairs of a directory by name, with the stamps of their files.
+/// File metadata of each certificate/key pair in a directory, by pair name. Used to detect changes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Stamps {
+pub(super) struct DirectoryStamps {
     pairs: BTreeMap<String, [Option<FileStamp>; 3]>,
-    too_many: Option<usize>,
+    count_if_over_limit: Option<usize>,
 }
 
-impl Stamps {
+impl DirectoryStamps {
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.pairs.keys().map(String::as_str)
     }
 
     /// Returns the number of pairs found if it exceeds the limit.
-    pub(super) fn too_many(&self) -> Option<usize> {
-        self.too_many
+    pub(super) fn count_if_over_limit(&self) -> Option<usize> {
+        self.count_if_over_limit
     }
 }
 
 /// Scans `dir` and each subdirectory for certificates and keys. Skips names starting with a dot,
 /// which the kubelet uses internally.
-pub(super) fn stamps(dir: &Path) -> io::Result<Stamps> {
+pub(super) fn scan_directory(dir: &Path) -> io::Result<DirectoryStamps> {
     let mut pairs = BTreeMap::new();
     let mut add = |name: &str, dir: &Path| {
-        let found = [CERTIFICATE, KEY, ROOT_CA].map(|file| FileStamp::from_path(&dir.join(file)));
+        let found = [CERTIFICATE_FILE, KEY_FILE, ROOT_CA_FILE]
+            .map(|file| FileStamp::from_path(&dir.join(file)));
         if found[..2].iter().any(Option::is_some) {
             pairs.insert(name.to_owned(), found);
         }
@@ -52,9 +54,12 @@ pub(super) fn stamps(dir: &Path) -> io::Result<Stamps> {
             add(&name, &entry.path());
         }
     }
-    let too_many = (pairs.len() > PAIRS_MAX).then_some(pairs.len());
+    let count_if_over_limit = (pairs.len() > PAIRS_MAX).then_some(pairs.len());
     while pairs.len() > PAIRS_MAX {
         pairs.pop_last();
     }
-    Ok(Stamps { pairs, too_many })
+    Ok(DirectoryStamps {
+        pairs,
+        count_if_over_limit,
+    })
 }

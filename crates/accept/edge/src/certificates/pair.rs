@@ -1,4 +1,4 @@
-//! One certificate with its key.
+//! Loads and validates one certificate chain and its private key.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use util::clock::format_seconds;
 
-use super::files::{CERTIFICATE, KEY, ROOT_CA};
+use super::files::{CERTIFICATE_FILE, KEY_FILE, ROOT_CA_FILE};
 
 /// A certificate and its matching private key.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct CertificatePair {
 
 /// Why clients may refuse a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Flaw {
+pub(super) enum CertificateProblem {
     /// The certificate expired this many seconds ago.
     Expired(i64),
     /// The certificate becomes valid in this many seconds.
@@ -39,25 +39,25 @@ pub(super) enum Flaw {
     Incomplete(String),
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for CertificateProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Flaw::Expired(seconds) => write!(
+            CertificateProblem::Expired(seconds) => write!(
                 f,
                 "it expired {} ago; put its successor there",
                 format_seconds(seconds.unsigned_abs())
             ),
-            Flaw::NotYetValid(seconds) => {
+            CertificateProblem::NotYetValid(seconds) => {
                 write!(
                     f,
                     "it is not valid for another {}; is this machine's clock right?",
                     format_seconds(seconds.unsigned_abs())
                 )
             }
-            Flaw::Incomplete(maker) => write!(
+            CertificateProblem::Incomplete(maker) => write!(
                 f,
-                "the certificate of its CA, {maker}, is missing: append it to {CERTIFICATE} (fullchain.pem of ACME clients has it). If \
-                 {maker} is a root of your own that the clients have, put its certificate beside as {ROOT_CA}"
+                "the certificate of its CA, {maker}, is missing: append it to {CERTIFICATE_FILE} (fullchain.pem of ACME clients has it). If \
+                 {maker} is a root of your own that the clients have, put its certificate beside as {ROOT_CA_FILE}"
             ),
         }
     }
@@ -89,14 +89,14 @@ pub(super) enum UnusableKey {
     Unsupported,
     #[error("holds a key without its public half")]
     NoPublicKey,
-    #[error("does not fit {CERTIFICATE}; put both files of one certificate there")]
+    #[error("does not fit {CERTIFICATE_FILE}; put both files of one certificate there")]
     Mismatch,
 }
 
 impl CertificatePair {
-    /// Reads the files of `dir`.
+    /// Reads the certificate chain and private key from `dir`.
     pub(super) fn read(dir: &Path) -> Result<CertificatePair, PairError> {
-        let (chain_path, key_path) = (dir.join(CERTIFICATE), dir.join(KEY));
+        let (chain_path, key_path) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
         let chain = read_certificates(&chain_path)?;
         let key = read_private_key(&key_path)?;
         if let [first, second] = &chain[..]
@@ -141,7 +141,7 @@ impl CertificatePair {
             names: own.names.clone(),
             not_before: own.not_before,
             not_after: own.not_after,
-            missing_issuer: lacks(&chain, dir),
+            missing_issuer: find_missing_issuer(&chain, dir),
             key: Arc::new(CertifiedKey::new(
                 chain
                     .iter()
@@ -167,18 +167,23 @@ impl CertificatePair {
     }
 
     /// Returns the reason clients may reject the certificate, if any.
-    pub(super) fn flaw(&self, now: i64) -> Option<Flaw> {
+    pub(super) fn problem(&self, now: i64) -> Option<CertificateProblem> {
         match now {
-            _ if now > self.not_after => Some(Flaw::Expired(now - self.not_after)),
-            _ if now < self.not_before => Some(Flaw::NotYetValid(self.not_before - now)),
-            _ => self.missing_issuer.clone().map(Flaw::Incomplete),
+            _ if now > self.not_after => Some(CertificateProblem::Expired(now - self.not_after)),
+            _ if now < self.not_before => {
+                Some(CertificateProblem::NotYetValid(self.not_before - now))
+            }
+            _ => self
+                .missing_issuer
+                .clone()
+                .map(CertificateProblem::Incomplete),
         }
     }
 }
 
 /// Returns the issuer missing between the chain and a trusted root. The root itself need not be
 /// sent. A private root is read from `dir`, where cert-manager also puts it.
-fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
+fn find_missing_issuer(chain: &[Certificate], dir: &Path) -> Option<String> {
     let linked = chain
         .windows(2)
         .take_while(|two| two[1].is_issuer_of(&two[0]))
@@ -198,7 +203,7 @@ fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
             .any(|root| is_it(&root.subject))
     };
     let is_beside = || {
-        let beside = read_certificates(&dir.join(ROOT_CA)).unwrap_or_default();
+        let beside = read_certificates(&dir.join(ROOT_CA_FILE)).unwrap_or_default();
         beside
             .iter()
             .any(|one| one.is_self_signed() && one.is_issuer_of(last))

@@ -16,17 +16,17 @@ use rcgen::{
 };
 use rustls::sign::CertifiedKey;
 
-use super::files::{CERTIFICATE, KEY, Stamps};
+use super::files::{CERTIFICATE_FILE, DirectoryStamps, KEY_FILE};
 use super::{
     CertificateError, CertificatePair, CertificateSet, Certificates, TOP_LEVEL_NAME, unix_now,
 };
 
-/// Long, because nobody renews this certificate by hand.
+/// Validity period of a self-signed certificate. Long, because nobody renews it by hand.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// How far the validity period is backdated to allow for clock skew.
-const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKDATE_BY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A stored certificate that expires within this many seconds is regenerated.
-const RENEWED_BEFORE: i64 = 90 * 24 * 60 * 60;
+const RENEW_BEFORE_EXPIRY_SECONDS: i64 = 90 * 24 * 60 * 60;
 
 /// A certificate and its key, PEM.
 struct GeneratedPem {
@@ -46,7 +46,7 @@ impl Certificates {
         storage_dir: Option<&Path>,
     ) -> Result<Certificates, CertificateError> {
         let Some(dir) = storage_dir else {
-            let generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
+            let generated = generate_pem(names, &PKCS_ECDSA_P256_SHA256)?;
             let pair = generated.pair()?;
             let mut set = CertificateSet::default();
             set.pairs.insert(TOP_LEVEL_NAME.into(), Arc::new(pair));
@@ -56,21 +56,23 @@ impl Certificates {
                 default: None,
                 is_self_signed: true,
                 generated_rsa: OnceLock::new(),
-                loaded: Stamps::default(),
+                loaded: DirectoryStamps::default(),
                 current: RwLock::new(Arc::new(set)),
             });
         };
         let is_good = |pair: &CertificatePair| {
             let name = names.first().map(|name| name.to_ascii_lowercase());
-            // A clock that was ahead may have made one that is not valid yet.
+            // Also check the start of validity: the stored certificate may have been generated
+            // while the clock was ahead.
             pair.is_valid(unix_now())
-                && pair.is_valid(unix_now() + RENEWED_BEFORE)
+                && pair.is_valid(unix_now() + RENEW_BEFORE_EXPIRY_SECONDS)
                 && name.is_some_and(|name| pair.has_name(&name))
         };
         if !CertificatePair::read(dir).is_ok_and(|pair| is_good(&pair)) {
-            // Generate both now, so that the file that clients copy is complete.
-            let mut generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
-            let rsa = make(names, &PKCS_RSA_SHA256)?;
+            // Generate both the ECDSA and the RSA certificate now, so that the file that clients
+            // copy contains both.
+            let mut generated = generate_pem(names, &PKCS_ECDSA_P256_SHA256)?;
+            let rsa = generate_pem(names, &PKCS_RSA_SHA256)?;
             generated.certificate.push_str(&rsa.certificate);
             generated.key.push_str(&rsa.key);
             let written = write(dir, &generated);
@@ -102,15 +104,16 @@ fn generation_failed(error: impl std::error::Error) -> CertificateError {
     CertificateError::Make(error.to_string())
 }
 
-/// An RSA certificate that lives as long as the process.
+/// Generates a self-signed RSA certificate for `names` that is kept only in memory. Logs the error
+/// and returns `None` on failure.
 pub(super) fn generate_rsa(names: &[String]) -> Option<Arc<CertifiedKey>> {
-    let generated = make(names, &PKCS_RSA_SHA256);
+    let generated = generate_pem(names, &PKCS_RSA_SHA256);
     let pair = generated.and_then(|generated| generated.pair());
     let pair = pair.inspect_err(|error| tracing::error!(%error, "RSA-only clients get no TLS"));
     pair.ok().map(|pair| pair.key)
 }
 
-fn make(
+fn generate_pem(
     names: &[String],
     algorithm: &'static SignatureAlgorithm,
 ) -> Result<GeneratedPem, CertificateError> {
@@ -119,7 +122,8 @@ fn make(
         let own = names.first().map_or("localhost", String::as_str);
         params.distinguished_name.push(DnType::CommonName, own);
         if algorithm == &PKCS_RSA_SHA256 {
-            // Clients look up trusted certificates by subject, so the two must differ.
+            // Clients look up trusted certificates by subject, so the RSA certificate's subject
+            // must differ from the ECDSA certificate's.
             params
                 .distinguished_name
                 .push(DnType::OrganizationalUnitName, "RSA");
@@ -127,7 +131,7 @@ fn make(
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let now = SystemTime::now();
-        params.not_before = (now - BACKDATED).into();
+        params.not_before = (now - BACKDATE_BY).into();
         params.not_after = (now + VALIDITY).into();
         let key = KeyPair::generate_for(algorithm)?;
         Ok(GeneratedPem {
@@ -138,10 +142,14 @@ fn make(
     make().map_err(|error: rcgen::Error| CertificateError::Make(error.to_string()))
 }
 
-/// Writes the key first, because a certificate without its key would be logged as an error.
+/// Writes the generated key and certificate to `dir`. The key is written first, because a
+/// certificate without its key would be logged as an error.
 fn write(dir: &Path, generated: &GeneratedPem) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    for (name, text) in [(KEY, &generated.key), (CERTIFICATE, &generated.certificate)] {
+    for (name, text) in [
+        (KEY_FILE, &generated.key),
+        (CERTIFICATE_FILE, &generated.certificate),
+    ] {
         let new = dir.join(format!(".{name}.new"));
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
@@ -161,8 +169,8 @@ mod tests {
         ["Mx.shop.example".into(), "127.0.0.1".into()]
     }
 
-    fn certificate(of: &Certificates) -> Vec<u8> {
-        let set = of.set();
+    fn certificate(certificates: &Certificates) -> Vec<u8> {
+        let set = certificates.current_set();
         let pair = set.choose(Some("mx.shop.example")).unwrap();
         pair.key.cert[0].to_vec()
     }
@@ -179,7 +187,7 @@ mod tests {
     fn a_stored_ecdsa_certificate_is_kept_and_gets_an_rsa_one_on_demand() {
         use rustls::SignatureScheme::{ECDSA_NISTP256_SHA256, RSA_PKCS1_SHA256};
         let dir = tempfile::tempdir().unwrap();
-        let stored = make(&names(), &PKCS_ECDSA_P256_SHA256).unwrap();
+        let stored = generate_pem(&names(), &PKCS_ECDSA_P256_SHA256).unwrap();
         write(dir.path(), &stored).unwrap();
         let started = Certificates::self_signed(&names(), Some(dir.path())).unwrap();
         let usual = started.key_for(None, &[RSA_PKCS1_SHA256, ECDSA_NISTP256_SHA256]);

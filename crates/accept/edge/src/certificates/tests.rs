@@ -4,8 +4,8 @@ use std::os::unix::fs::symlink;
 
 use super::*;
 
-/// A self-signed certificate for `names`, and its key, in PEM.
-fn made(names: &[&str]) -> (String, String) {
+/// Generates a self-signed certificate for `names`. Returns the certificate and its key in PEM.
+fn generate_self_signed(names: &[&str]) -> (String, String) {
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
     let made = rcgen::generate_simple_self_signed(names).unwrap();
     (made.cert.pem(), made.signing_key.serialize_pem())
@@ -18,7 +18,7 @@ fn write(dir: &Path, (certificate, key): &(String, String)) {
 }
 
 /// Writes a pair as the kubelet writes a Secret: symlinks through `..data`, swapped by one rename.
-fn mount(dir: &Path, version: &str, pair: &(String, String)) {
+fn mount_like_kubelet(dir: &Path, version: &str, pair: &(String, String)) {
     let hidden = dir.join(format!("..{version}"));
     write(&hidden, pair);
     for name in ["tls.crt", "tls.key"] {
@@ -29,20 +29,20 @@ fn mount(dir: &Path, version: &str, pair: &(String, String)) {
     std::fs::rename(turned, dir.join("..data")).unwrap();
 }
 
-fn chosen(certificates: &Certificates, name: Option<&str>) -> String {
-    let set = certificates.set();
+fn selected_certificate_names(certificates: &Certificates, name: Option<&str>) -> String {
+    let set = certificates.current_set();
     set.choose(name).expect("a certificate").names.join(",")
 }
 
 #[test]
-fn exact_names_come_before_wildcards_and_the_default_takes_the_rest() {
+fn selection_prefers_exact_name_then_wildcard_then_default() {
     let dir = tempfile::tempdir().unwrap();
     for (name, names) in [
         ("a", &["mx.example.org"][..]),
         ("b", &["*.example.org", "example.org"]),
         ("c", &["MX.Example.NET"]),
     ] {
-        write(&dir.path().join(name), &made(names));
+        write(&dir.path().join(name), &generate_self_signed(names));
     }
     let certificates = Certificates::load(dir.path(), Some("c")).unwrap();
     for (requested, expected) in [
@@ -54,17 +54,21 @@ fn exact_names_come_before_wildcards_and_the_default_takes_the_rest() {
         (Some("unknown.test"), "mx.example.net"),
         (None, "mx.example.net"),
     ] {
-        assert_eq!(chosen(&certificates, requested), expected, "{requested:?}");
+        assert_eq!(
+            selected_certificate_names(&certificates, requested),
+            expected,
+            "{requested:?}"
+        );
     }
     let without = Certificates::load(dir.path(), None).unwrap();
     assert_eq!(
-        chosen(&without, None),
+        selected_certificate_names(&without, None),
         "mx.example.org",
         "the first by name"
     );
-    write(dir.path(), &made(&["itself.test"]));
+    write(dir.path(), &generate_self_signed(&["itself.test"]));
     let itself = Certificates::load(dir.path(), None).unwrap();
-    assert_eq!(chosen(&itself, None), "itself.test");
+    assert_eq!(selected_certificate_names(&itself, None), "itself.test");
 }
 
 #[test]
@@ -72,49 +76,53 @@ fn kubelet_symlink_swap_triggers_reload() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     std::fs::create_dir(&secret).unwrap();
-    mount(&secret, "1", &made(&["one.test"]));
+    mount_like_kubelet(&secret, "1", &generate_self_signed(&["one.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
     let (seen, again) = certificates.poll(Some(certificates.loaded.clone()), false, unix_now());
     assert_eq!(seen.as_ref(), Some(&certificates.loaded));
     assert!(!again);
 
-    mount(&secret, "2", &made(&["two.test"]));
+    mount_like_kubelet(&secret, "2", &generate_self_signed(&["two.test"]));
     certificates.poll(seen, false, unix_now());
-    assert_eq!(chosen(&certificates, None), "two.test");
+    assert_eq!(selected_certificate_names(&certificates, None), "two.test");
 }
 
 /// An I/O error must be retried even if no file changes.
 #[test]
-fn a_pair_that_could_not_be_read_is_tried_again() {
+fn unreadable_pair_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), &made(&["old.test"]));
+    write(dir.path(), &generate_self_signed(&["old.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
-    // Reading a directory as a file always fails.
+    // Replace the key file with a directory, so that reading it fails with an I/O error.
     std::fs::remove_file(dir.path().join("tls.key")).unwrap();
     std::fs::create_dir(dir.path().join("tls.key")).unwrap();
     let (seen, again) = certificates.poll(None, false, unix_now());
     certificates.poll(seen, again, unix_now());
-    assert_eq!(certificates.set().unreadable_dirs, [dir.path()]);
-    assert_eq!(chosen(&certificates, None), "old.test");
+    assert_eq!(certificates.current_set().unreadable_dirs, [dir.path()]);
+    assert_eq!(selected_certificate_names(&certificates, None), "old.test");
 
-    // The key is readable again, but the stamps appear unchanged.
+    // Make the key readable again, and poll with up-to-date file metadata, so that no file appears
+    // to have changed.
     std::fs::remove_dir(dir.path().join("tls.key")).unwrap();
-    write(dir.path(), &made(&["new.test"]));
-    let seen = stamps(dir.path()).unwrap();
+    write(dir.path(), &generate_self_signed(&["new.test"]));
+    let seen = scan_directory(dir.path()).unwrap();
     certificates.poll(Some(seen), false, unix_now());
-    assert_eq!(chosen(&certificates, None), "new.test");
-    assert!(certificates.set().unreadable_dirs.is_empty());
+    assert_eq!(selected_certificate_names(&certificates, None), "new.test");
+    assert!(certificates.current_set().unreadable_dirs.is_empty());
 }
 
 #[test]
 fn bad_pair_keeps_previous_and_others_still_reload() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-    write(&a, &made(&["a.test"]));
-    write(&b, &made(&["b.test"]));
+    write(&a, &generate_self_signed(&["a.test"]));
+    write(&b, &generate_self_signed(&["b.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
 
-    let (newer, other) = (made(&["new.a.test"]), made(&["other.test"]));
+    let (newer, other) = (
+        generate_self_signed(&["new.a.test"]),
+        generate_self_signed(&["other.test"]),
+    );
     let bad = [
         (newer.0.clone(), other.1.clone()),
         (newer.0.clone(), String::new()),
@@ -123,17 +131,20 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
     for (n, pair) in bad.iter().enumerate() {
         write(&a, pair);
         let name = format!("{n}.b.test");
-        write(&b, &made(&[&name]));
+        write(&b, &generate_self_signed(&[&name]));
         let (seen, again) = certificates.poll(None, false, unix_now());
         assert!(again, "looked at again before anybody is told");
         let (_, again) = certificates.poll(seen, again, unix_now());
         assert!(!again, "told once");
-        assert_eq!(chosen(&certificates, Some("a.test")), "a.test");
-        assert_eq!(chosen(&certificates, Some(&name)), name);
+        assert_eq!(
+            selected_certificate_names(&certificates, Some("a.test")),
+            "a.test"
+        );
+        assert_eq!(selected_certificate_names(&certificates, Some(&name)), name);
     }
     let (_, faults) = certificates.read(
-        &stamps(dir.path()).unwrap(),
-        &certificates.set(),
+        &scan_directory(dir.path()).unwrap(),
+        &certificates.current_set(),
         unix_now(),
     );
     let fault = &faults["a"];
@@ -144,36 +155,51 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
 
     write(&a, &newer);
     certificates.poll(None, false, unix_now());
-    assert_eq!(chosen(&certificates, Some("new.a.test")), "new.a.test");
+    assert_eq!(
+        selected_certificate_names(&certificates, Some("new.a.test")),
+        "new.a.test"
+    );
 }
 
 #[test]
 fn removed_pair_is_dropped_unless_last() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-    write(&a, &made(&["a.test"]));
-    write(&b, &made(&["b.test"]));
+    write(&a, &generate_self_signed(&["a.test"]));
+    write(&b, &generate_self_signed(&["b.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
     std::fs::remove_dir_all(a).unwrap();
     certificates.poll(None, false, unix_now());
-    assert_eq!(chosen(&certificates, Some("a.test")), "b.test");
+    assert_eq!(
+        selected_certificate_names(&certificates, Some("a.test")),
+        "b.test"
+    );
     std::fs::remove_dir_all(b).unwrap();
     certificates.poll(None, false, unix_now());
-    assert_eq!(chosen(&certificates, Some("a.test")), "b.test");
+    assert_eq!(
+        selected_certificate_names(&certificates, Some("a.test")),
+        "b.test"
+    );
 }
 
 #[test]
-fn a_directory_without_a_usable_pair_is_an_error_that_says_why() {
+fn directory_without_usable_pair_gives_descriptive_error() {
     let dir = tempfile::tempdir().unwrap();
     let error_text = |dir: &Path| Certificates::load(dir, None).unwrap_err().to_string();
     assert!(error_text(&dir.path().join("absent")).contains("--tls names a directory"));
     assert!(error_text(dir.path()).contains("it holds no tls.crt with a tls.key"));
-    write(dir.path(), &(made(&["a.test"]).0, made(&["b.test"]).1));
+    write(
+        dir.path(),
+        &(
+            generate_self_signed(&["a.test"]).0,
+            generate_self_signed(&["b.test"]).1,
+        ),
+    );
     let text = error_text(dir.path());
     assert!(text.contains("does not fit tls.crt"), "{text}");
 }
 
-const DAY: i64 = 24 * 60 * 60;
+const DAY_SECONDS: i64 = 24 * 60 * 60;
 
 /// Generates a key and a certificate for `name`, valid for `days` relative to now, signed by
 /// `issuer` or self-signed.
@@ -188,7 +214,7 @@ fn generate_certificate(
         .distinguished_name
         .push(rcgen::DnType::CommonName, name);
     let at = |days: i64| {
-        let seconds = u64::try_from(unix_now() + days * DAY).unwrap();
+        let seconds = u64::try_from(unix_now() + days * DAY_SECONDS).unwrap();
         std::time::UNIX_EPOCH + Duration::from_secs(seconds)
     };
     (params.not_before, params.not_after) = (at(days.start).into(), at(days.end).into());
@@ -199,13 +225,13 @@ fn generate_certificate(
     (made.unwrap().pem(), key)
 }
 
-fn valid(name: &str, days: std::ops::Range<i64>) -> (String, String) {
+fn self_signed_valid_for(name: &str, days: std::ops::Range<i64>) -> (String, String) {
     let (certificate, key) = generate_certificate(name, days, None);
     (certificate, key.serialize_pem())
 }
 
 /// Generates a root or intermediate CA and returns its certificate and signer.
-fn authority(
+fn generate_ca(
     name: &str,
     issuer: Option<&rcgen::Issuer<'static, rcgen::KeyPair>>,
 ) -> (String, rcgen::Issuer<'static, rcgen::KeyPair>) {
@@ -230,34 +256,52 @@ fn expired_or_future_certificate_does_not_replace_valid_one() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let pair = dir.path().join("a");
-        write(&pair, &valid("old.test", -1..1));
+        write(&pair, &self_signed_valid_for("old.test", -1..1));
         let certificates = Certificates::load(dir.path(), None).unwrap();
-        write(&pair, &valid("new.test", days.clone()));
+        write(&pair, &self_signed_valid_for("new.test", days.clone()));
         let (seen, again) = certificates.poll(None, false, unix_now());
         certificates.poll(seen.clone(), again, unix_now());
-        assert_eq!(chosen(&certificates, None), "old.test");
-        let (_, faults) = certificates.read(&certificates.loaded, &certificates.set(), unix_now());
+        assert_eq!(selected_certificate_names(&certificates, None), "old.test");
+        let (_, faults) = certificates.read(
+            &certificates.loaded,
+            &certificates.current_set(),
+            unix_now(),
+        );
         assert!(
             faults["a"].contains("a/tls.crt: ") && faults["a"].contains(fault),
             "{faults:?}"
         );
-        // Without any change of a file.
-        certificates.poll(seen, false, unix_now() + 3 * DAY);
-        assert_eq!(chosen(&certificates, None), "new.test");
+        // Three days later the old certificate has expired, so the new one is installed although no
+        // file changed.
+        certificates.poll(seen, false, unix_now() + 3 * DAY_SECONDS);
+        assert_eq!(selected_certificate_names(&certificates, None), "new.test");
     }
 }
 
 #[test]
 fn flaws_are_detected_at_startup_and_on_expiry() {
     let dir = tempfile::tempdir().unwrap();
-    write(&dir.path().join("a"), &valid("mx.test", -9..-2));
-    write(&dir.path().join("b"), &valid("mx.test", -1..1));
+    write(
+        &dir.path().join("a"),
+        &self_signed_valid_for("mx.test", -9..-2),
+    );
+    write(
+        &dir.path().join("b"),
+        &self_signed_valid_for("mx.test", -1..1),
+    );
     let certificates = Certificates::load(dir.path(), None).unwrap();
-    let flaws = || certificates.set().flaws.keys().cloned().collect::<Vec<_>>();
+    let flaws = || {
+        certificates
+            .current_set()
+            .flaws
+            .keys()
+            .cloned()
+            .collect::<Vec<_>>()
+    };
     assert_eq!(flaws(), ["a"]);
     let served = |name| {
         certificates
-            .set()
+            .current_set()
             .choose(name)
             .unwrap()
             .is_valid(unix_now())
@@ -267,16 +311,16 @@ fn flaws_are_detected_at_startup_and_on_expiry() {
         "the valid one of two"
     );
     let seen = Some(certificates.loaded.clone());
-    certificates.poll(seen.clone(), false, unix_now() + DAY / 2);
+    certificates.poll(seen.clone(), false, unix_now() + DAY_SECONDS / 2);
     assert_eq!(flaws(), ["a"]);
-    certificates.poll(seen, false, unix_now() + 2 * DAY);
+    certificates.poll(seen, false, unix_now() + 2 * DAY_SECONDS);
     assert_eq!(flaws(), ["a", "b"]);
 }
 
 #[test]
-fn a_chain_is_sorted_and_a_missing_part_is_named() {
-    let (root, root_signs) = authority("Our Root", None);
-    let (middle, middle_signs) = authority("Our Issuing CA", Some(&root_signs));
+fn chain_is_sorted_and_missing_issuer_is_reported() {
+    let (root, root_signs) = generate_ca("Our Root", None);
+    let (middle, middle_signs) = generate_ca("Our Issuing CA", Some(&root_signs));
     let (own, key) = generate_certificate("mx.test", -1..1, Some(&middle_signs));
     let dir = tempfile::tempdir().unwrap();
     let read = |chain: &[&str]| {
@@ -287,9 +331,12 @@ fn a_chain_is_sorted_and_a_missing_part_is_named() {
             .cert
             .iter()
             .map(|one| keys::Certificate::from_der(one).unwrap().subject);
-        (sent.collect::<Vec<_>>().join(", "), pair.flaw(unix_now()))
+        (
+            sent.collect::<Vec<_>>().join(", "),
+            pair.problem(unix_now()),
+        )
     };
-    let lacks = |name: &str| Some(Flaw::Incomplete(name.to_owned()));
+    let lacks = |name: &str| Some(CertificateProblem::Incomplete(name.to_owned()));
     let whole = "mx.test, Our Issuing CA, Our Root";
     for chain in [
         [&own, &middle, &root],
@@ -310,8 +357,8 @@ fn a_chain_is_sorted_and_a_missing_part_is_named() {
 }
 
 #[test]
-fn a_key_of_openssl_is_used_however_it_was_saved() {
-    // `openssl ecparam -name prime256v1 -genkey -noout`
+fn openssl_sec1_key_loads_despite_mangled_newlines() {
+    // A key in SEC1 format, generated with `openssl ecparam -name prime256v1 -genkey -noout`.
     const SEC1: &str = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIKTKiz9gVG9BvhEG+cGDl80RNdp8HtaImSDlYNwmIwj5oAoGCCqGSM49\nAwEHoUQDQgAEfHWfcM8TysEMY5z5p7BFzCZxlvA/NORFDUM9BYRVQ+siRyNRxDPj\nAn/hAxOf3x/BQpp8Kwe+pIYVoZxS36HZhg==\n-----END EC PRIVATE KEY-----\n";
     let key = keys::private_key(SEC1.as_bytes()).unwrap();
     let key = rcgen::KeyPair::from_pem(&key.pem()).unwrap();

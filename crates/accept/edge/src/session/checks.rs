@@ -18,8 +18,8 @@ use super::{SessionDriver, Transaction};
 use crate::append::IncomingMessage;
 use crate::block_lists::BlockListHit;
 use crate::inspect::{Inspection, InspectionPlan};
-use crate::log::Findings;
-use crate::{forged, milters};
+use crate::log::CheckResults;
+use crate::{forged_results, milters};
 
 /// Why a message does not go to the queue.
 pub(super) enum NotQueued {
@@ -32,8 +32,8 @@ pub(super) enum NotQueued {
 impl SessionDriver {
     /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
     /// known.
-    fn checked_address(&self) -> Option<IpAddr> {
-        self.peer.counted_address(self.node.address_source())
+    fn address_for_checks(&self) -> Option<IpAddr> {
+        self.peer.address_for_limits(self.node.address_source())
     }
 
     /// Rejects a recipient if the client is on a block list and may not relay. The lists are
@@ -45,7 +45,7 @@ impl SessionDriver {
         if self.block_list_hits.is_none() {
             let lists = self.node.settings().block_lists;
             let mut listed = Vec::new();
-            if let Some(client) = self.checked_address().filter(|_| !lists.is_empty()) {
+            if let Some(client) = self.address_for_checks().filter(|_| !lists.is_empty()) {
                 // Send pending replies before the lookup.
                 self.flush().await?;
                 listed = Box::pin(self.node.block_lists.lookup(&lists, client)).await;
@@ -73,14 +73,16 @@ impl SessionDriver {
         if self.transaction.is_submission && !self.is_for_another_tenant(&catalog, recipient) {
             return;
         }
-        self.transaction.modes.add(&catalog, recipient);
-        if !self.transaction.modes.verifies() || self.transaction.verification.is_some() {
+        self.transaction.verification_modes.add(&catalog, recipient);
+        if !self.transaction.verification_modes.verifies()
+            || self.transaction.verification.is_some()
+        {
             return;
         }
         let sender = self.transaction.return_path.as_ref();
         let sender = sender.and_then(ReversePath::mailbox);
         let (verifier, helo) = (&self.node.verifier, self.smtp.helo().unwrap_or_default());
-        let verification = match self.checked_address() {
+        let verification = match self.address_for_checks() {
             Some(client) => verifier.begin(client, helo, sender),
             None => verifier.begin_without_address(helo, sender),
         };
@@ -108,18 +110,20 @@ impl SessionDriver {
         transaction: &mut Transaction,
         incoming: &mut IncomingMessage,
     ) -> Result<(), NotQueued> {
-        // A failed message already has a reply, and its header may not have been parsed.
+        // Skip the checks if the message has already failed: its reply is decided, and its header
+        // may not have been parsed.
         if incoming.has_failed() {
             return Ok(());
         }
         let refused =
             |reason| move |refusal: policy::Refusal| NotQueued::Refused(refusal.reply(), reason);
         let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
-        policy::content(&catalog, &client, authors).map_err(refused("author"))?;
+        policy::check_authors(&catalog, &client, authors).map_err(refused("author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
             .map_err(refused("limit"))?;
         if let Some(inspection) = &mut incoming.inspection
-            && authors.is_ok_and(|authors| policy::proves_authors(&catalog, &client, authors))
+            && authors
+                .is_ok_and(|authors| policy::is_authorized_for_authors(&catalog, &client, authors))
         {
             inspection.plan.verification = None;
         }
@@ -128,15 +132,16 @@ impl SessionDriver {
 
     /// Builds the inspection plan before the content starts. Returns `None` if no inspection is
     /// needed, as for most submitted mail.
-    pub(super) fn plan(
+    pub(super) fn build_inspection_plan(
         &mut self,
         catalog: &Catalog,
         envelope: &Envelope,
     ) -> Option<InspectionPlan> {
         let settings = catalog.edge().unwrap_or(&self.node.config.settings);
         let submits = self.transaction.is_submission;
-        let milters = milters::chain(&settings.milters, submits);
-        // Servers of inbound domains trust our authserv-id, regardless of who sent the mail.
+        let milters = milters::applicable_milters(&settings.milters, submits);
+        // Also strip forged `Authentication-Results` from submitted mail to inbound domains,
+        // because their servers trust our authserv-id regardless of the sender.
         let is_inbound = |to: &Mailbox| catalog.inbound(to.destination().as_str()).is_some();
         let removes_forged = !submits || envelope.recipients.iter().any(is_inbound);
         if !removes_forged && milters.is_empty() {
@@ -144,11 +149,11 @@ impl SessionDriver {
         }
         let id = settings.authentication_id.as_ref();
         Some(InspectionPlan {
-            id: Arc::clone(id.unwrap_or(&self.hostname)),
-            removes_forged,
+            authserv_id: Arc::clone(id.unwrap_or(&self.hostname)),
+            removes_forged_results: removes_forged,
             verification: self.transaction.verification.take(),
             block_list_fields: self
-                .listings(submits)
+                .applicable_block_list_hits(submits)
                 .iter()
                 .map(BlockListHit::header_field)
                 .collect(),
@@ -156,31 +161,33 @@ impl SessionDriver {
         })
     }
 
-    fn listings(&self, submits: bool) -> &[BlockListHit] {
+    fn applicable_block_list_hits(&self, submits: bool) -> &[BlockListHit] {
         let listed = self.block_list_hits.as_deref().filter(|_| !submits);
         listed.unwrap_or_default()
     }
 
     /// Completes verification and runs milters at the final dot. On success, all content and our
     /// header fields have been passed on for appending.
-    pub(super) async fn check(
+    pub(super) async fn verify_and_run_milters(
         &mut self,
         inspection: Inspection,
         transaction: &Transaction,
         incoming: &mut IncomingMessage,
         commit: &mut Commit,
-        findings: &mut Findings,
+        findings: &mut CheckResults,
     ) -> Result<(), NotQueued> {
         let Inspection {
             plan,
-            mut held,
+            buffered: mut held,
             header,
             ..
         } = inspection;
         if let Some(header) = header {
             commit.header = header;
         }
-        let listed = self.listings(transaction.is_submission).first();
+        let listed = self
+            .applicable_block_list_hits(transaction.is_submission)
+            .first();
         findings.block_list = listed.map(|listed| listed.name.clone());
         let (mut fields, mut client_name) = (plan.block_list_fields, None);
         if let Some(verification) = plan.verification {
@@ -188,15 +195,16 @@ impl SessionDriver {
             let results = verification.finish().await;
             metrics::histogram!("postroad_verification_seconds").record(began.elapsed());
             record_results(&results, findings);
-            enforce_dmarc(transaction.modes, &results)
+            enforce_dmarc(transaction.verification_modes, &results)
                 .map_err(|reply| NotQueued::Refused(reply, "dmarc"))?;
-            // A return path that SPF proves is not forged, whatever DMARC says of From.
+            // Suppress DSNs to a return path that is probably forged. One that passes SPF is
+            // genuine, even if DMARC fails for the From domain.
             let spf = results.spf().outcome;
             let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
             if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
                 incoming.suppress_dsns();
             }
-            fields.insert_str(0, &results.field(&plan.id));
+            fields.insert_str(0, &results.field(&plan.authserv_id));
             client_name = results.iprev.name;
         }
         // Keep `held` alive so that the content stays counted until it has been passed on.
@@ -246,16 +254,16 @@ impl SessionDriver {
                         .recipient_budget
                         .truncate_hold_reason(&reason, recipients),
                 );
-                findings.held = Some(reason);
+                findings.hold_reason = Some(reason);
             }
         }
         let (header, body) = (filtered.message.header(), filtered.message.body());
-        let rest = milters::without_own(header, fields.as_bytes());
+        let rest = milters::strip_own_fields(header, fields.as_bytes());
         if rest.is_some() {
             incoming.prepend(fields.as_bytes());
         }
         let header = rest.as_deref().unwrap_or(&header[..]);
-        commit.header = forged::summary(header);
+        commit.header = forged_results::summarize_header(header);
         if filtered.changed {
             commit.eight_bit = !header.is_ascii() || !body.is_ascii();
         }
@@ -266,7 +274,7 @@ impl SessionDriver {
 }
 
 /// Records verification results in the metrics and the log findings.
-fn record_results(results: &Results, findings: &mut Findings) {
+fn record_results(results: &Results, findings: &mut CheckResults) {
     let [spf, dkim, dmarc] = [
         ("spf", results.spf().outcome),
         ("dkim", results.dkim_outcome()),
@@ -293,9 +301,10 @@ fn enforce_dmarc(modes: VerificationModes, results: &Results) -> Result<(), Repl
         Policy::None if dmarc.outcome == Outcome::TempError => Disposition::TempError,
         Policy::None => Disposition::None,
     };
-    policy::authentication(modes, disposition).map_err(|refusal| {
-        // Without a domain the fault is in From itself, and there is no policy to name.
-        match results.refusal().filter(|_| dmarc.domain.is_none()) {
+    policy::check_dmarc(modes, disposition).map_err(|refusal| {
+        // Without an author domain, the From field itself is invalid. Report that instead of a
+        // DMARC policy.
+        match results.rejection_text().filter(|_| dmarc.domain.is_none()) {
             Some(text) => refusal.reply.with_text(text),
             None => refusal.reply(),
         }

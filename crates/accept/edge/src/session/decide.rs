@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use message::{Envelope, Mailbox, RecipientDsn, Reply, ReversePath};
-use policy::{Admission, Recipient, Refusal, Verdict};
+use policy::{Admission, RecipientRequest, Refusal, Verdict};
 use resource::Catalog;
 use smtp::server::{Answer, Commit, Question};
 
 use super::checks::NotQueued;
 use super::{SessionDriver, Transaction};
-use crate::append::{Client, Outcome};
+use crate::append::{AppendOutcome, Client};
 use crate::call_forward::CheckContext;
-use crate::log::Findings;
+use crate::log::CheckResults;
 use crate::quota::QuotaReservation;
 
 impl SessionDriver {
@@ -21,12 +21,14 @@ impl SessionDriver {
         let answer = match question {
             Question::Connect => {
                 self.delay_greeting().await?;
-                self.connect()
+                self.handle_connect()
             }
             Question::Login(login) => return Box::pin(self.log_in(login)).await,
-            Question::Mail(facts) => self.mail(facts.return_path, facts.priority.unwrap_or(0)),
-            Question::Rcpt(recipient, dsn) => self.recipient(&recipient, &dsn).await?,
-            Question::Data(envelope) => self.data(envelope),
+            Question::Mail(facts) => {
+                self.handle_mail(facts.return_path, facts.priority.unwrap_or(0))
+            }
+            Question::Rcpt(recipient, dsn) => self.handle_rcpt(&recipient, &dsn).await?,
+            Question::Data(envelope) => self.handle_data(envelope),
             Question::Commit(commit) => {
                 self.flush().await?;
                 return Ok(self.commit(commit).await);
@@ -38,14 +40,14 @@ impl SessionDriver {
         })
     }
 
-    fn connect(&mut self) -> Result<(), Reply> {
+    fn handle_connect(&mut self) -> Result<(), Reply> {
         if self.node.draining.is_cancelled() {
             return Err(Reply::shutting_down());
         }
         let (catalog, client) = (self.node.catalog(), self.client());
-        let verdict = policy::connect(catalog.as_deref(), &client);
+        let verdict = policy::check_connection(catalog.as_deref(), &client);
         let is_lenient = verdict.map_err(|refusal| refusal.reply())?;
-        if catalog.is_some_and(|catalog| policy::submits(&catalog, &client)) {
+        if catalog.is_some_and(|catalog| policy::is_submitter(&catalog, &client)) {
             self.smtp.trust();
         } else if is_lenient {
             self.smtp.expect_login();
@@ -59,8 +61,8 @@ impl SessionDriver {
         catalog.ok_or_else(|| Refusal::from_reply(Reply::no_configuration()))
     }
 
-    fn mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
-        match self.sender(&return_path) {
+    fn handle_mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
+        match self.check_sender(&return_path) {
             Ok(transaction) => {
                 self.transaction = Transaction {
                     return_path: Some(return_path),
@@ -77,34 +79,38 @@ impl SessionDriver {
     }
 
     /// Checks the sender and starts a transaction with its quota and relay permission.
-    fn sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
+    fn check_sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
         let (catalog, client) = (self.catalog()?, self.client());
-        policy::sender(&catalog, &client, return_path)?;
-        let edges = self.node.appender.queue.edges();
+        policy::check_sender(&catalog, &client, return_path)?;
+        let edges = self.node.appender.queue.edge_count();
         let quota = policy::quota(&catalog, &client, return_path, edges)?;
         if let Some(quota) = &quota {
-            self.node.hourly.lock().check(quota, 1, Instant::now())?;
+            self.node
+                .hourly_limits
+                .lock()
+                .check(quota, 1, Instant::now())?;
         }
         let domain = return_path.mailbox().map(Mailbox::destination);
         let domain = domain.as_ref().map(|domain| domain.as_str());
         Ok(Transaction {
-            is_submission: policy::submits(&catalog, &client),
+            is_submission: policy::is_submitter(&catalog, &client),
             owns_return_path: policy::may_relay(&catalog, &client, domain),
             quota,
             ..Transaction::default()
         })
     }
 
-    async fn recipient(
+    async fn handle_rcpt(
         &mut self,
         recipient: &Mailbox,
         dsn: &RecipientDsn,
     ) -> io::Result<Result<(), Reply>> {
         let postmaster = self.node.postmaster(recipient);
         let mailbox = postmaster.as_ref().unwrap_or(recipient);
-        let feedback = self.feedback(mailbox);
+        let feedback = self.feedback_verdict(mailbox);
         let is_feedback = feedback.is_some();
-        let mut verdict = feedback.unwrap_or_else(|| self.admission(mailbox, postmaster.is_some()));
+        let mut verdict =
+            feedback.unwrap_or_else(|| self.admit_recipient(mailbox, postmaster.is_some()));
         if verdict.is_ok()
             && let Err(refusal) = self.check_block_lists(recipient).await?
         {
@@ -131,27 +137,29 @@ impl SessionDriver {
         }))
     }
 
-    /// Decides whether mail to `taker` is accepted, and for which tenant and class.
-    fn admission(&self, taker: &Mailbox, postmaster: bool) -> Verdict<Admission> {
+    /// Decides whether mail to `recipient` is accepted, and for which tenant and class.
+    fn admit_recipient(&self, recipient: &Mailbox, postmaster: bool) -> Verdict<Admission> {
         let return_path = self.transaction.return_path.as_ref();
         let sender = return_path.and_then(ReversePath::mailbox);
         let sender = sender.map(|mailbox| mailbox.destination());
         let first = self.transaction.admissions.first();
-        let question = Recipient {
+        let question = RecipientRequest {
             sender: sender.as_ref().map(|domain| domain.as_str()),
-            destination: &taker.destination(),
+            destination: &recipient.destination(),
             postmaster,
-            admitted: first.filter(|_| !self.node.appender.supports_split_messages()),
+            first_admission: first.filter(|_| !self.node.appender.supports_split_messages()),
         };
         let (catalog, client) = (self.catalog()?, self.client());
-        let admission = policy::recipient(&catalog, &client, question).map_err(|refusal| {
-            let source = self.node.address_source();
-            self.peer
-                .explain(source, &catalog, question.sender, refusal)
-        })?;
-        // The administrator chose the postmaster's address.
+        let admission =
+            policy::admit_recipient(&catalog, &client, question).map_err(|refusal| {
+                let source = self.node.address_source();
+                self.peer
+                    .explain_refusal(source, &catalog, question.sender, refusal)
+            })?;
+        // Skip the source-routing check for the postmaster, whose address the administrator
+        // configured.
         if !postmaster {
-            policy::routing(taker, &admission)?;
+            policy::check_source_routing(recipient, &admission)?;
         }
         Ok(admission)
     }
@@ -169,7 +177,7 @@ impl SessionDriver {
         };
         // Send pending replies before the recipient check.
         self.flush().await?;
-        let asker = CheckContext {
+        let context = CheckContext {
             hostname: &self.hostname,
             detail: self.node.log_addresses(),
             catalog: &catalog,
@@ -177,7 +185,7 @@ impl SessionDriver {
         let check = Box::pin(
             self.node
                 .call_forward
-                .verify_recipient(&targets, recipient, asker),
+                .verify_recipient(&targets, recipient, context),
         );
         Ok(check.await.map_err(|refused| {
             let reply = Reply::unknown_recipient().with_text(refused.text.to_string());
@@ -196,7 +204,7 @@ impl SessionDriver {
         if let Some(quota) = &transaction.quota {
             let recipients = transaction.admissions.len() + 1;
             self.node
-                .hourly
+                .hourly_limits
                 .lock()
                 .check(quota, recipients, Instant::now())?;
         }
@@ -210,22 +218,25 @@ impl SessionDriver {
         Ok(())
     }
 
-    fn data(&mut self, envelope: Arc<Envelope>) -> Result<(), Reply> {
+    fn handle_data(&mut self, envelope: Arc<Envelope>) -> Result<(), Reply> {
         let admissions = self.transaction.admissions.clone();
-        // The session asks only after a recipient was accepted.
+        // This should not happen: every recipient in the envelope was accepted at RCPT and has an
+        // entry in `admissions`.
         if admissions.len() != envelope.recipients.len() {
             return Err(Reply::try_again());
         }
         if let Some(quota) = &self.transaction.quota {
-            let counted = QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
-            let counted = counted.map_err(|refusal| {
+            let reservation =
+                QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
+            let reservation = reservation.map_err(|refusal| {
                 self.log().sender_refused(&envelope.return_path, &refusal);
                 refusal.reply()
             })?;
-            self.transaction.quota_reservation = Some(counted);
+            self.transaction.quota_reservation = Some(reservation);
         }
         let mut envelope = Arc::unwrap_or_clone(envelope);
-        // The sender may be forged, so the queue must never report to it.
+        // Queue feedback with the null return path. Its sender may be forged, so no DSN must be
+        // sent to it.
         if self.transaction.is_feedback {
             envelope.return_path = ReversePath::Null;
         }
@@ -235,7 +246,7 @@ impl SessionDriver {
             }
         }
         let catalog = self.catalog().map_err(|refusal| refusal.reply())?;
-        let plan = self.plan(&catalog, &envelope);
+        let plan = self.build_inspection_plan(&catalog, &envelope);
         let client = Client {
             address: self.peer.client.ip(),
             helo: self.smtp.helo().unwrap_or_default().into(),
@@ -269,11 +280,11 @@ impl SessionDriver {
         };
         let authors = incoming.end_header(&mut commit.header).await;
         let mut checked = self.check_authors(authors.as_ref(), &mut transaction, &mut incoming);
-        let mut findings = Findings::default();
+        let mut findings = CheckResults::default();
         if checked.is_ok()
             && let Some(inspection) = incoming.end_inspection()
         {
-            checked = Box::pin(self.check(
+            checked = Box::pin(self.verify_and_run_milters(
                 *inspection,
                 &transaction,
                 &mut incoming,
@@ -281,7 +292,8 @@ impl SessionDriver {
                 &mut findings,
             ))
             .await;
-            // DNS lookups and milters have their own latency metrics.
+            // Restart the append latency timer, because DNS lookups and milters have their own
+            // metrics.
             began = Instant::now();
         }
         match checked {
@@ -293,27 +305,27 @@ impl SessionDriver {
                 return Answer::Refuse(reply);
             }
             Err(NotQueued::Discarded(id)) => {
-                if let Some(counted) = transaction.quota_reservation {
-                    counted.commit();
+                if let Some(reservation) = transaction.quota_reservation {
+                    reservation.commit();
                 }
                 self.log().discarded(id, &commit, &findings);
                 count("discarded");
                 return Answer::Committed(Reply::queued_as(&id.to_string()));
             }
         }
-        let priority = policy::priority(transaction.priority, &transaction.admissions);
+        let priority = policy::effective_priority(transaction.priority, &transaction.admissions);
         let outcome = incoming.finish(&commit, priority).await;
-        if let (Outcome::Queued(_) | Outcome::Unknown(_), Some(counted)) =
+        if let (AppendOutcome::Queued(_) | AppendOutcome::Unknown(_), Some(reservation)) =
             (&outcome, transaction.quota_reservation)
         {
-            counted.commit();
+            reservation.commit();
         }
         let seconds = began.elapsed().as_secs_f64();
         let mut principals = transaction.admissions.into_iter();
         let principal = principals.find_map(|admission| admission.principal);
         let log = self.log();
         let (outcome_label, answer) = match outcome {
-            Outcome::Queued(id) => {
+            AppendOutcome::Queued(id) => {
                 log.accepted(id, &commit, principal.as_deref(), seconds, &findings);
                 let reply = match priority == transaction.priority {
                     true => Reply::queued_as(&id.to_string()),
@@ -321,12 +333,12 @@ impl SessionDriver {
                 };
                 ("queued", Answer::Committed(reply))
             }
-            Outcome::Refused(id, reply, reason) => {
+            AppendOutcome::Refused(id, reply, reason) => {
                 log.not_queued(id, &commit, &reply, reason, &findings);
                 (reason, Answer::Refuse(reply))
             }
-            Outcome::Unknown(id) => {
-                log.unknown(id, &commit);
+            AppendOutcome::Unknown(id) => {
+                log.append_outcome_unknown(id, &commit);
                 ("unknown", Answer::CloseSilently)
             }
         };

@@ -1,4 +1,4 @@
-//! RCPT for a late bounce or a complaint.
+//! Handles RCPT for feedback addresses, which receive asynchronous bounces and spam complaints.
 
 use message::{Mailbox, Reply};
 use policy::{Admission, Refusal, Verdict};
@@ -9,9 +9,9 @@ impl SessionDriver {
     /// Returns a verdict if this or an earlier recipient is a feedback address. Such a message may
     /// have only one recipient, because it is queued with the null return path and may be forwarded
     /// to another domain.
-    pub(super) fn feedback(&self, recipient: &Mailbox) -> Option<Verdict<Admission>> {
+    pub(super) fn feedback_verdict(&self, recipient: &Mailbox) -> Option<Verdict<Admission>> {
         let catalog = self.node.catalog()?;
-        let admission = policy::feedback(&catalog, recipient);
+        let admission = policy::feedback_admission(&catalog, recipient);
         if admission.is_none() && !self.transaction.is_feedback {
             return None;
         }

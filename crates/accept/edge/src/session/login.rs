@@ -17,8 +17,8 @@ const UNKNOWN_USERNAME_LOG_CHARS: usize = 3;
 
 impl SessionDriver {
     pub(super) async fn log_in(&mut self, login: Login) -> io::Result<Answer> {
-        if self.node.config.any_login {
-            count("accepted");
+        if self.node.config.accept_any_login {
+            count_login("accepted");
             return Ok(Answer::Accept);
         }
         // Send pending replies before the slow check.
@@ -29,14 +29,14 @@ impl SessionDriver {
         };
         let username = login.username().to_owned();
         if self.has_too_many_delayed_logins(&username) {
-            count("unavailable");
+            count_login("unavailable");
             return Ok(Answer::Refuse(Reply::too_many_sessions()));
         }
         let found = catalog.account(&username).cloned();
         // Treat an account without verifiers as unknown: its Secret is missing or has not arrived.
         let found = found.filter(|account| !account.verifiers.is_empty());
         let mut client = self.client();
-        let mut shown = None;
+        let mut matched_verifier = None;
         let knows_password = match login {
             Login::Verifiers { .. } => {
                 let cluster = self.node.appender.queue.view();
@@ -48,49 +48,51 @@ impl SessionDriver {
             }
             Login::Proven { proven, .. } => {
                 client.account = self.pending_account.take();
-                shown = proven;
-                shown.is_some()
+                matched_verifier = proven;
+                matched_verifier.is_some()
             }
             Login::Password { password, .. } if !policy::is_token(password.expose()) => {
                 client.account = found;
                 let account = client.account.as_deref();
-                let Ok(found) = self.node.logins.check(account, password).await else {
-                    count("unavailable");
+                let Ok(found) = self.node.logins.check_password(account, password).await else {
+                    count_login("unavailable");
                     return Ok(Answer::Refuse(Reply::auth_unavailable()));
                 };
-                shown = found;
-                shown.is_some()
+                matched_verifier = found;
+                matched_verifier.is_some()
             }
             Login::Token { token, .. }
             | Login::Password {
                 password: token, ..
             } => {
                 let now = util::clock::unix_seconds();
-                match policy::bearer(&catalog, &username, token.expose(), now) {
+                match policy::authenticate_bearer(&catalog, &username, token.expose(), now) {
                     Ok(account) => client.account = Some(account),
                     Err(refusal) => {
-                        count("wrong_token");
+                        count_login("wrong_token");
                         return Ok(self.refuse_login(&client, &username, &refusal).await);
                     }
                 }
                 true
             }
         };
-        Ok(match policy::login(&client, knows_password) {
+        Ok(match policy::check_login(&client, knows_password) {
             Ok(()) => {
-                count("accepted");
-                self.account = client.account.map(|one| one.logged_in_with(shown));
+                count_login("accepted");
+                self.account = client
+                    .account
+                    .map(|one| one.logged_in_with(matched_verifier));
                 Answer::Accept
             }
             Err(refusal) => {
-                count(reason(&client, knows_password));
+                count_login(login_failure_label(&client, knows_password));
                 self.refuse_login(&client, &username, &refusal).await
             }
         })
     }
 
     fn source(&self) -> Option<IpAddr> {
-        let address = self.peer.counted_address(self.node.address_source());
+        let address = self.peer.address_for_limits(self.node.address_source());
         address.map(permit::source)
     }
 
@@ -100,12 +102,12 @@ impl SessionDriver {
     fn has_too_many_delayed_logins(&self, username: &str) -> bool {
         let (source, settings) = (self.source(), self.node.settings());
         let max_sessions = source.map_or(settings.connections, |_| settings.connections_per_source);
-        let waiting = self
-            .node
-            .logins
-            .failed
-            .lock()
-            .waiting(username, source, Instant::now());
+        let waiting =
+            self.node
+                .logins
+                .failed
+                .lock()
+                .delayed_sessions(username, source, Instant::now());
         waiting > max_sessions / 2
     }
 
@@ -115,15 +117,16 @@ impl SessionDriver {
         let first: String = first.filter(|c| !c.is_control()).collect();
         let known = client.account.as_ref();
         let known = known.map(|account| account.username.to_string());
-        let shown = known.unwrap_or_else(|| format!("{first}..."));
-        let mechanism = self.smtp.login_with();
-        self.log().login_refused(&shown, mechanism, &refusal.reason);
-        let wait = self
-            .node
-            .logins
-            .failed
-            .lock()
-            .add(username, self.source(), Instant::now());
+        let logged_username = known.unwrap_or_else(|| format!("{first}..."));
+        let mechanism = self.smtp.pending_login_mechanism();
+        self.log()
+            .login_refused(&logged_username, mechanism, &refusal.reason);
+        let wait =
+            self.node
+                .logins
+                .failed
+                .lock()
+                .record_failure(username, self.source(), Instant::now());
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = self.node.draining.cancelled() => {}
@@ -133,7 +136,7 @@ impl SessionDriver {
 }
 
 /// Returns the metric label for a failed login.
-fn reason(client: &Client, knows_password: bool) -> &'static str {
+fn login_failure_label(client: &Client, knows_password: bool) -> &'static str {
     match &client.account {
         None => "unknown_username",
         Some(_) if !knows_password => "wrong_password",
@@ -142,6 +145,6 @@ fn reason(client: &Client, knows_password: bool) -> &'static str {
     }
 }
 
-fn count(outcome: &'static str) {
+fn count_login(outcome: &'static str) {
     metrics::counter!("postroad_logins_total", "outcome" => outcome).increment(1);
 }

@@ -1,5 +1,5 @@
-//! Mail with the null sender from a permitted network: its tenant is known only at the end of the
-//! content, from its From field.
+//! Assigns a tenant to mail that a permitted network sends with the null sender. The tenant is
+//! derived from the From field, so it is known only after the content has arrived.
 
 use message::RecipientDsn;
 use message::author::Authors;
@@ -27,31 +27,32 @@ impl SessionDriver {
         if has_sender || client.account.is_some() || transaction.is_feedback {
             return Ok(());
         }
-        let Some(sender) = policy::null_sender(catalog, &client, authors) else {
+        let Some(sender) = policy::null_sender_principal(catalog, &client, authors) else {
             return Ok(());
         };
-        let (mut room, no_dsn) = (RecipientBudget::default(), RecipientDsn::default());
+        let (mut budget, no_dsn) = (RecipientBudget::default(), RecipientDsn::default());
         let mut admissions: Vec<Admission> = Vec::new();
         let first = envelope.recipients.iter().zip(&transaction.admissions);
         for (number, (recipient, first)) in first.enumerate() {
-            let admission = policy::readmit(catalog, sender, recipient, first);
+            let admission = policy::reassign_admission(catalog, sender, recipient, first);
             let dsn = envelope.recipient_dsn.get(&number).unwrap_or(&no_dsn);
-            if !room.try_reserve(recipient, &admission, dsn) {
+            if !budget.try_reserve(recipient, &admission, dsn) {
                 return Err(Refusal::too_many_recipients());
             }
             admissions.push(admission);
         }
-        if let Some(quota) = policy::network_quota(sender, self.node.appender.queue.edges()) {
+        if let Some(quota) = policy::network_quota(sender, self.node.appender.queue.edge_count()) {
             transaction.quota_reservation = Some(QuotaReservation::new(
                 self.node.clone(),
                 quota,
                 admissions.len(),
             )?);
         }
-        // Before version 4 of the stored format, all recipients of a message have one owner.
+        // Before version 4 of the queue's format, a message can have only one owner (tenant, class
+        // and principal). In that case, reassign it only if all recipients agree.
         if incoming.supports_split_messages() || admissions.windows(2).all(|two| two[0] == two[1]) {
             incoming.set_admissions(admissions.clone());
-            (transaction.admissions, transaction.recipient_budget) = (admissions, room);
+            (transaction.admissions, transaction.recipient_budget) = (admissions, budget);
         }
         Ok(())
     }

@@ -3,16 +3,16 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::world::{Client, World, catalog};
+use crate::world::{Client, EdgeFixture, catalog};
 
 /// A complete header that needs no repair.
-const WHOLE_HEADER: &[u8] =
+const COMPLETE_HEADER: &[u8] =
     b"From: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\nMessage-ID: <1@client.example>\r\n\r\n";
 const CONTENT: &[u8] = b"Message-ID: <1@client.example>\r\nFrom: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\n\r\nline  \t\r\n\xff\x00 odd octets stay\r\n\r\n";
 
 #[tokio::test]
-async fn a_message_gets_250_and_arrives_byte_for_byte_behind_its_trace_header() {
-    let world = World::new().await;
+async fn accepted_message_is_queued_unchanged_after_received_field() {
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     let reply = client
         .mail("a@client.example", &["b@else.example"], CONTENT)
@@ -57,22 +57,22 @@ async fn a_message_gets_250_and_arrives_byte_for_byte_behind_its_trace_header() 
 
 #[tokio::test]
 async fn no_250_before_queue_responds() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     client
-        .begin("slow@client.example", &["b@else.example"])
+        .begin_data("slow@client.example", &["b@else.example"])
         .await;
     client.send(b"x: y\r\n\r\nbody\r\n.\r\n").await;
-    world.store.waiting.notified().await;
+    world.store.slow_message_arrived.notified().await;
     let early = tokio::time::timeout(Duration::from_millis(200), client.reply()).await;
     assert!(early.is_err(), "a reply before the outcome: {early:?}");
-    world.store.gate.notify_one();
+    world.store.release_slow_message.notify_one();
     assert!(client.reply().await.starts_with("250 2.0.0 queued as "));
 }
 
 #[tokio::test]
-async fn outcomes_of_the_queue_become_replies() {
-    let world = World::with(|_| {}, Duration::from_secs(1)).await;
+async fn queue_outcomes_map_to_smtp_replies() {
+    let world = EdgeFixture::with_config(|_| {}, Duration::from_secs(1)).await;
     let mut client = world.client().await;
     for (sender, reply) in [
         ("full", "452 4.3.1"),
@@ -101,7 +101,7 @@ async fn outcomes_of_the_queue_become_replies() {
 /// Other servers accept these nonstandard addresses, so the edge must too.
 #[tokio::test]
 async fn nonstandard_addresses_get_correct_tenant_and_destination() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     for (to, kept, destination, tenant) in [
         (
@@ -134,7 +134,7 @@ async fn nonstandard_addresses_get_correct_tenant_and_destination() {
 
 #[tokio::test]
 async fn concurrent_sessions_keep_messages_separate() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut tasks = Vec::new();
     for n in 0..20 {
         let mut client = world.client().await;
@@ -169,13 +169,17 @@ async fn concurrent_sessions_keep_messages_separate() {
 }
 
 #[tokio::test]
-async fn a_large_message_goes_in_chunks_and_is_whole() {
-    let world = World::with(|config| config.body_bytes = 0, Duration::from_secs(120)).await;
+async fn large_message_is_uploaded_intact_in_chunks() {
+    let world = EdgeFixture::with_config(
+        |config| config.body_memory_bytes = 0,
+        Duration::from_secs(120),
+    )
+    .await;
     let line: String = (0..99).map(|n| char::from(b'a' + n % 26)).collect();
     let content: Vec<u8> = (0..50_000)
         .flat_map(|n| format!("{n} {line}\r\n").into_bytes())
         .collect();
-    let content = [WHOLE_HEADER, &content].concat();
+    let content = [COMPLETE_HEADER, &content].concat();
     // Two concurrent messages with minimal memory wait for each other but do not deadlock.
     let (mut one, mut two) = (world.client().await, world.client().await);
     let to = ["b@else.example"];
@@ -207,10 +211,14 @@ async fn a_large_message_goes_in_chunks_and_is_whole() {
 /// Under memory pressure each read could become a chunk, which would exceed the limit of 256
 /// chunks.
 #[tokio::test]
-async fn a_large_message_passes_when_memory_is_short() {
-    let world = World::with(|config| config.body_bytes = 0, Duration::from_secs(120)).await;
+async fn large_message_is_accepted_under_memory_pressure() {
+    let world = EdgeFixture::with_config(
+        |config| config.body_memory_bytes = 0,
+        Duration::from_secs(120),
+    )
+    .await;
     let line = format!("{}\r\n", "x".repeat(998));
-    let content = [WHOLE_HEADER, line.repeat(12 << 10).as_bytes()].concat();
+    let content = [COMPLETE_HEADER, line.repeat(12 << 10).as_bytes()].concat();
     let send = async |mut client: Client| {
         let to = ["b@else.example"];
         client.mail("a@client.example", &to, &content).await
@@ -232,13 +240,15 @@ async fn a_large_message_passes_when_memory_is_short() {
 
 #[tokio::test]
 async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
-    let world = World::with(
-        |config| config.chunk_after = Duration::from_millis(50),
+    let world = EdgeFixture::with_config(
+        |config| config.chunk_flush_delay = Duration::from_millis(50),
         Duration::from_secs(120),
     )
     .await;
     let mut client = world.client().await;
-    client.begin("a@client.example", &["b@else.example"]).await;
+    client
+        .begin_data("a@client.example", &["b@else.example"])
+        .await;
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
     while world.store.chunk_counts().is_empty() {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -248,8 +258,10 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
     let (facts, body) = world.store.messages().remove(0);
     assert!(facts.chunks >= 2 && body.ends_with(b"\r\n\r\nfirst\r\nsecond\r\n"));
 
-    world.store.chunks_gone.store(true, Ordering::SeqCst);
-    client.begin("a@client.example", &["b@else.example"]).await;
+    world.store.reject_chunks.store(true, Ordering::SeqCst);
+    client
+        .begin_data("a@client.example", &["b@else.example"])
+        .await;
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     client.send(b"second\r\n.\r\n").await;
@@ -258,11 +270,13 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
 
 #[tokio::test]
 async fn aborted_upload_is_discarded() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let content = "x\r\n".repeat(1 << 20);
     for breaks_off in [true, false] {
         let mut client = world.client().await;
-        client.begin("a@client.example", &["b@else.example"]).await;
+        client
+            .begin_data("a@client.example", &["b@else.example"])
+            .await;
         client.send(content.as_bytes()).await;
         while world.store.chunk_counts().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -270,7 +284,7 @@ async fn aborted_upload_is_discarded() {
         if breaks_off {
             drop(client);
         } else {
-            // A message that is refused in its middle.
+            // Send bare LFs, so that the edge rejects the message after it has uploaded chunks.
             client.send(b"bare\n.\n").await;
             assert!(client.reply().await.starts_with("554 5.5.2"));
         }
@@ -296,10 +310,11 @@ async fn aborted_upload_is_discarded() {
 
 #[tokio::test]
 async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
-    let mut world = World::new().await;
+    let mut world = EdgeFixture::new().await;
     let idle = world.client().await;
     let mut busy = world.client().await;
-    busy.begin("a@client.example", &["b@else.example"]).await;
+    busy.begin_data("a@client.example", &["b@else.example"])
+        .await;
     busy.send(b"a: b\r\n\r\nhalf").await;
     tokio::time::sleep(Duration::from_millis(50)).await;
 
@@ -321,15 +336,17 @@ async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
 }
 
 #[tokio::test]
-async fn a_session_that_does_not_end_is_cut_off_after_the_drain_time() {
+async fn stuck_session_is_aborted_after_drain_timeout() {
     let drain = Duration::from_millis(100);
-    let mut world = World::with(
-        |config| config.settings.drain = drain,
+    let mut world = EdgeFixture::with_config(
+        |config| config.settings.drain_timeout = drain,
         Duration::from_secs(120),
     )
     .await;
     let mut stuck = world.client().await;
-    stuck.begin("a@client.example", &["b@else.example"]).await;
+    stuck
+        .begin_data("a@client.example", &["b@else.example"])
+        .await;
     world.stop.cancel();
     let drained = world.edge.take().unwrap().drained();
     tokio::time::timeout(Duration::from_secs(5), drained)
@@ -340,7 +357,7 @@ async fn a_session_that_does_not_end_is_cut_off_after_the_drain_time() {
 
 #[tokio::test]
 async fn session_limit_per_source_is_enforced() {
-    let world = World::with(
+    let world = EdgeFixture::with_config(
         |config| config.settings.connections_per_source = 2,
         Duration::from_secs(120),
     )
@@ -372,7 +389,7 @@ async fn session_limit_per_source_is_enforced() {
 
 #[tokio::test]
 async fn config_change_applies_from_next_command() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     assert!(
         client
@@ -432,8 +449,8 @@ async fn config_change_applies_from_next_command() {
 }
 
 #[tokio::test]
-async fn recipients_become_items_by_destination() {
-    let world = World::new().await;
+async fn recipients_are_grouped_into_queue_items_by_destination() {
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     let to: Vec<String> = (0..250)
         .map(|n| format!("u{n}@{}.example", if n % 5 == 0 { "x" } else { "y" }))

@@ -1,4 +1,4 @@
-//! Clients on DNS block lists.
+//! Tests for clients that are on DNS block lists.
 
 use dns::{AddressAnswer, Answer};
 use resource::AuthUse;
@@ -15,18 +15,18 @@ fn answer(dns: &dns::Scripted, zone: &str, client: &str, answer: &str) {
     dns.set_addresses(&name, AddressAnswer::Found(vec![answer.parse().unwrap()]));
 }
 
-/// Starts an edge with a working block list that lists `STRANGER` and `SUBMITTER`.
-async fn listing(version: u32, zone: &str, more: &str) -> InboundFixture {
+/// Starts an edge with a working block list that lists `UNAUTHORIZED_IP` and `SUBMITTER_IP`.
+async fn start_with_block_list(version: u32, zone: &str, more: &str) -> InboundFixture {
     let pool = format!("postmaster: root@else.example, blockLists: [{{zone: {zone}{more}}}]");
-    let border = InboundFixture::with(version, &pool, |_| {}).await;
-    for client in ["127.0.0.2", STRANGER, SUBMITTER] {
-        answer(&border.dns, zone, client, "127.0.0.2");
+    let fixture = InboundFixture::with_config(version, &pool, |_| {}).await;
+    for client in ["127.0.0.2", UNAUTHORIZED_IP, SUBMITTER_IP] {
+        answer(&fixture.dns, zone, client, "127.0.0.2");
     }
-    border
+    fixture
 }
 
-async fn recipient(border: &InboundFixture, address: &str) -> String {
-    let mut client = border.client(address).await;
+async fn rcpt_reply(fixture: &InboundFixture, address: &str) -> String {
+    let mut client = fixture.client(address).await;
     assert!(
         client
             .command(&format!("MAIL FROM:<{FROM}>"))
@@ -37,18 +37,19 @@ async fn recipient(border: &InboundFixture, address: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_listed_client_is_refused_at_rcpt_and_reaches_the_postmaster() {
-    let border = listing(VERSIONS[0], "secret.bl.lists.example", "").await;
+async fn listed_client_is_rejected_except_for_postmaster() {
+    let fixture =
+        start_with_block_list(STATE_MACHINE_VERSIONS[0], "secret.bl.lists.example", "").await;
     let text = Answer::Found(vec![b"see the list's page".to_vec()]);
-    border
+    fixture
         .dns
         .set_txt("7.100.51.198.secret.bl.lists.example", text);
     assert_eq!(
-        recipient(&border, STRANGER).await,
+        rcpt_reply(&fixture, UNAUTHORIZED_IP).await,
         "554 5.7.1 <a@off.example>: 198.51.100.7 is on the block list bl.lists.example: see the list's page"
     );
     for to in ["Postmaster", "postmaster@off.example"] {
-        let stored = border.send_accepted(STRANGER, &[to], CONTENT).await;
+        let stored = fixture.send_accepted(UNAUTHORIZED_IP, &[to], CONTENT).await;
         assert!(
             stored
                 .text
@@ -56,29 +57,31 @@ async fn a_listed_client_is_refused_at_rcpt_and_reaches_the_postmaster() {
         );
     }
     assert!(
-        border
-            .send_accepted(BANK, &[TO], CONTENT)
+        fixture
+            .send_accepted(BANK_SERVER_IP, &[TO], CONTENT)
             .await
             .text
             .starts_with("Received: ")
     );
-    let before = border.dns.questions();
+    let before = fixture.dns.query_count();
     assert!(
-        border
-            .send_accepted(SUBMITTER, &[TO], CONTENT)
+        fixture
+            .send_accepted(SUBMITTER_IP, &[TO], CONTENT)
             .await
             .text
             .starts_with("Received: ")
     );
-    assert_eq!(border.dns.questions(), before);
+    assert_eq!(fixture.dns.query_count(), before);
 }
 
 #[tokio::test]
-async fn mark_adds_a_field_in_each_version() {
-    for version in VERSIONS {
-        let border = listing(version, "bl.example", ", action: Mark").await;
-        let content = large(2 << 20);
-        let stored = border.send_accepted(STRANGER, &[TO], &content).await;
+async fn mark_action_adds_header_field_in_every_format_version() {
+    for version in STATE_MACHINE_VERSIONS {
+        let fixture = start_with_block_list(version, "bl.example", ", action: Mark").await;
+        let content = message_of_size(2 << 20);
+        let stored = fixture
+            .send_accepted(UNAUTHORIZED_IP, &[TO], &content)
+            .await;
         let mark = "X-Postroad-Block-List: bl.example; client=198.51.100.7; answer=127.0.0.2\r\nReceived: ";
         assert!(stored.text.starts_with(mark) && stored.content() == content);
         stored.assert_header_size();
@@ -86,11 +89,24 @@ async fn mark_adds_a_field_in_each_version() {
 }
 
 #[tokio::test]
-async fn only_the_declared_answers_count() {
-    let border = listing(VERSIONS[0], "bl.example", ", answers: [127.0.0.4]").await;
-    assert!(recipient(&border, STRANGER).await.starts_with("250 "));
-    answer(&border.dns, "bl.example", STRANGER, "127.0.0.4");
-    assert!(recipient(&border, STRANGER).await.starts_with("554 "));
+async fn only_configured_dns_answers_count_as_listed() {
+    let fixture = start_with_block_list(
+        STATE_MACHINE_VERSIONS[0],
+        "bl.example",
+        ", answers: [127.0.0.4]",
+    )
+    .await;
+    assert!(
+        rcpt_reply(&fixture, UNAUTHORIZED_IP)
+            .await
+            .starts_with("250 ")
+    );
+    answer(&fixture.dns, "bl.example", UNAUTHORIZED_IP, "127.0.0.4");
+    assert!(
+        rcpt_reply(&fixture, UNAUTHORIZED_IP)
+            .await
+            .starts_with("554 ")
+    );
 }
 
 #[tokio::test]
@@ -104,34 +120,38 @@ async fn broken_or_unresponsive_list_rejects_nobody() {
             AddressAnswer::TempFail("SERVFAIL".into()),
         ),
     ] {
-        let border = listing(VERSIONS[0], "bl.example", "").await;
-        assert!(recipient(&border, STRANGER).await.starts_with("554 "));
-        border.dns.set_addresses(name, answer);
-        let stored = border.send_accepted(STRANGER, &[TO], CONTENT).await;
+        let fixture = start_with_block_list(STATE_MACHINE_VERSIONS[0], "bl.example", "").await;
+        assert!(
+            rcpt_reply(&fixture, UNAUTHORIZED_IP)
+                .await
+                .starts_with("554 ")
+        );
+        fixture.dns.set_addresses(name, answer);
+        let stored = fixture.send_accepted(UNAUTHORIZED_IP, &[TO], CONTENT).await;
         assert!(stored.text.starts_with("Received: "), "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_listed_client_may_log_in_and_is_not_marked_then() {
+async fn authenticated_client_bypasses_block_list() {
     let adjust = |config: &mut edge::Config| {
         let made = edge::Certificates::self_signed(&["mx.test".into()], None);
         config.certificates = Some(made.unwrap().into());
         config.auth = AuthUse::Optional;
     };
-    let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
+    let fixture = InboundFixture::with_config(STATE_MACHINE_VERSIONS[0], "", adjust).await;
     let pool = "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: edge}\n\
                 spec: {blockLists: [{zone: bl.example}]}\n";
-    border
+    fixture
         .world
         .catalog
-        .send_replace(catalog(&(logins::with_account("") + pool)));
-    for client in ["127.0.0.2", STRANGER] {
-        answer(&border.dns, "bl.example", client, "127.0.0.2");
+        .send_replace(catalog(&(logins::config_with_account("") + pool)));
+    for client in ["127.0.0.2", UNAUTHORIZED_IP] {
+        answer(&fixture.dns, "bl.example", client, "127.0.0.2");
     }
-    let mut plain = border.client(STRANGER).await;
+    let mut plain = fixture.client(UNAUTHORIZED_IP).await;
     plain.command("STARTTLS").await;
-    let mut client = crate::tls::secure(plain.0.into_inner(), "mx.test").await;
+    let mut client = crate::tls::tls_handshake(plain.0.into_inner(), "mx.test").await;
     client.command("EHLO laptop.example").await;
     client.command("MAIL FROM:<a@client.example>").await;
     assert!(
@@ -147,5 +167,10 @@ async fn a_listed_client_may_log_in_and_is_not_marked_then() {
     let reply = client
         .mail("a@client.example", &["a@inbound.example"], content)
         .await;
-    assert!(border.stored(&reply).text.starts_with("Received: "));
+    assert!(
+        fixture
+            .stored_message(&reply)
+            .text
+            .starts_with("Received: ")
+    );
 }

@@ -7,7 +7,7 @@ use resource::AuthUse;
 use sasl::{Mechanism, Verifier};
 
 use crate::logins;
-use crate::world::World;
+use crate::world::EdgeFixture;
 
 const SESSIONS: usize = 20;
 const MESSAGES: usize = 250;
@@ -15,7 +15,7 @@ const BODY_BYTES: usize = 10 << 10;
 
 #[tokio::test]
 #[ignore = "prints figures for a person"]
-async fn cost_of_a_message_on_a_kept_connection() {
+async fn cpu_cost_per_message_on_persistent_connection() {
     let edge = tokio::runtime::Builder::new_multi_thread();
     let edge = { edge }
         .worker_threads(1)
@@ -23,14 +23,15 @@ async fn cost_of_a_message_on_a_kept_connection() {
         .enable_all()
         .build()
         .unwrap();
-    let world = World::on(edge.handle().clone(), |_| {}, Duration::from_secs(120)).await;
+    let world =
+        EdgeFixture::on_runtime(edge.handle().clone(), |_| {}, Duration::from_secs(120)).await;
     let mut content = b"Subject: x\r\n\r\n".to_vec();
     while content.len() < BODY_BYTES {
         content.extend_from_slice(
             b"0123456789012345678901234567890123456789012345678901234567890123456789\r\n",
         );
     }
-    let before = edge_ticks();
+    let before = edge_cpu_ticks();
     let mut tasks = Vec::new();
     for _ in 0..SESSIONS {
         let mut client = world.client().await;
@@ -47,7 +48,7 @@ async fn cost_of_a_message_on_a_kept_connection() {
     for task in tasks {
         task.await.unwrap();
     }
-    let ticks = edge_ticks() - before;
+    let ticks = edge_cpu_ticks() - before;
     // USER_HZ is 100 on Linux: a tick is 10 ms.
     println!(
         "{:.1} us CPU a message at the edge, gRPC and TLS to the queue included",
@@ -56,10 +57,11 @@ async fn cost_of_a_message_on_a_kept_connection() {
     edge.shutdown_background();
 }
 
-/// Each login uses a new connection and TLS handshake, as occasional senders do.
+/// Measures the edge's CPU time per login. Each login uses a new connection and TLS handshake, as
+/// occasional senders do.
 #[tokio::test]
 #[ignore = "prints figures for a person"]
-async fn cost_of_a_login() {
+async fn cpu_cost_per_login() {
     let edge = tokio::runtime::Builder::new_multi_thread();
     let edge = { edge }
         .worker_threads(1)
@@ -67,18 +69,19 @@ async fn cost_of_a_login() {
         .enable_all()
         .build()
         .unwrap();
-    let world = logins::world_on(edge.handle().clone(), AuthUse::Optional, "").await;
-    for with in [None, Some(Mechanism::ScramSha256), Some(Mechanism::Plain)] {
-        let before = edge_ticks();
+    let world =
+        logins::start_edge_with_account_on(edge.handle().clone(), AuthUse::Optional, "").await;
+    for mechanism in [None, Some(Mechanism::ScramSha256), Some(Mechanism::Plain)] {
+        let before = edge_cpu_ticks();
         for _ in 0..MESSAGES {
             let mut client = logins::client(&world).await;
-            if let Some(with) = with {
-                let reply = logins::log_in(&mut client, with, "ann", "right").await;
+            if let Some(mechanism) = mechanism {
+                let reply = logins::log_in(&mut client, mechanism, "ann", "right").await;
                 assert!(reply.starts_with("235 "), "{reply}");
             }
         }
-        let micros = (edge_ticks() - before) as f64 * 1e4 / MESSAGES as f64;
-        println!("{micros:.0} us CPU a session under TLS, login: {with:?}");
+        let micros = (edge_cpu_ticks() - before) as f64 * 1e4 / MESSAGES as f64;
+        println!("{micros:.0} us CPU a session under TLS, login: {mechanism:?}");
     }
     let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
     let began = Instant::now();
@@ -87,11 +90,11 @@ async fn cost_of_a_login() {
     edge.shutdown_background();
 }
 
-/// An application that repeats a wrong password without a pause, over ten connections at once, and
-/// another one that logs in meanwhile.
+/// Measures login latency while another application retries a wrong password without pause on ten
+/// concurrent connections.
 #[tokio::test]
 #[ignore = "prints figures for a person"]
-async fn others_log_in_while_one_repeats_a_wrong_password() {
+async fn login_latency_during_wrong_password_flood() {
     let world = logins::world(AuthUse::Optional, "").await;
     let median = async |what: &str| {
         let mut times = Vec::new();
@@ -120,8 +123,8 @@ async fn others_log_in_while_one_repeats_a_wrong_password() {
     }
 }
 
-/// User and system time of the threads named `edge`.
-fn edge_ticks() -> u64 {
+/// Returns the user and system CPU time of the threads named `edge`, in clock ticks.
+fn edge_cpu_ticks() -> u64 {
     let mut ticks = 0;
     for task in std::fs::read_dir("/proc/self/task").unwrap() {
         let stat = std::fs::read_to_string(task.unwrap().path().join("stat")).unwrap_or_default();

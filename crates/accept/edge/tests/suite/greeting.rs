@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use crate::world::{Client, World};
+use crate::world::{Client, EdgeFixture};
 
-const LONG: Duration = Duration::from_secs(120);
+const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 async fn early_talker_is_rejected_and_waiting_client_is_greeted() {
     let pause = Duration::from_millis(700);
-    let world = World::with(|config| config.settings.greeting_pause = pause, LONG).await;
+    let world = EdgeFixture::with_config(
+        |config| config.settings.greeting_pause = pause,
+        LONG_TIMEOUT,
+    )
+    .await;
     let mut early = Client::connect(world.address).await;
     early.send(b"EHLO spam.example\r\n").await;
     let reply = early.reply().await;
@@ -25,7 +29,7 @@ async fn early_talker_is_rejected_and_waiting_client_is_greeted() {
 
 #[tokio::test]
 async fn early_talker_is_accepted_without_greeting_pause() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut early = Client::connect(world.address).await;
     early.send(b"EHLO [127.0.0.1]\r\n").await;
     assert!(early.reply().await.starts_with("220 "));
@@ -33,11 +37,11 @@ async fn early_talker_is_accepted_without_greeting_pause() {
 }
 
 #[tokio::test]
-async fn the_postmaster_is_reachable_by_anybody_once_it_is_declared() {
+async fn configured_postmaster_accepts_mail_from_anyone() {
     let declare = |config: &mut edge::Config| {
         config.settings.postmaster = Some("ops@else.example".into());
     };
-    let world = World::with(declare, LONG).await;
+    let world = EdgeFixture::with_config(declare, LONG_TIMEOUT).await;
     let mut client = world.client().await;
     for to in ["Postmaster", "postMASTER@mx.test"] {
         let reply = client.mail("x@spam.example", &[to], b"a: b\r\n\r\n").await;
@@ -62,8 +66,8 @@ async fn the_postmaster_is_reachable_by_anybody_once_it_is_declared() {
 }
 
 #[tokio::test]
-async fn without_a_declared_postmaster_its_mail_is_refused() {
-    let world = World::new().await;
+async fn postmaster_mail_is_rejected_if_not_configured() {
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     assert!(
         client

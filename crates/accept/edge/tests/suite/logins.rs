@@ -1,4 +1,4 @@
-//! Clients that log in, over real sockets and TLS.
+//! Tests for SMTP AUTH over real sockets and TLS.
 
 use std::io::{Read, Seek};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use sasl::client::{Credentials, Exchange};
 use sasl::{Mechanism, Verifier, line};
 use tokio::runtime::Handle;
 
-use crate::tls::{Secured, secure};
-use crate::world::{Client, DECLARED, World, catalog};
+use crate::tls::{TlsClient, tls_handshake};
+use crate::world::{Client, DEFAULT_CONFIG, EdgeFixture, catalog};
 
 /// Returns config with an account that may send as client.example. `more` is appended to its spec.
-pub fn with_account(more: &str) -> String {
+pub fn config_with_account(more: &str) -> String {
     let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
     format!(
-        "{DECLARED}---
+        "{DEFAULT_CONFIG}---
 apiVersion: postroad.dev/v1alpha1
 kind: SubmissionAccount
 metadata: {{name: ann}}
@@ -27,38 +27,40 @@ spec: {{username: ann, senders: [client.example], verifiers: ['{verifier}']{more
 }
 
 /// Starts an edge with a self-signed certificate and one account.
-pub async fn world(auth: AuthUse, more: &str) -> World {
-    world_on(Handle::current(), auth, more).await
+pub async fn world(auth: AuthUse, more: &str) -> EdgeFixture {
+    start_edge_with_account_on(Handle::current(), auth, more).await
 }
 
-/// Like `world`, but runs the edge on the given runtime.
-pub async fn world_on(runtime: Handle, auth: AuthUse, more: &str) -> World {
+/// Starts an edge with a self-signed certificate and one account on the given runtime.
+pub async fn start_edge_with_account_on(runtime: Handle, auth: AuthUse, more: &str) -> EdgeFixture {
     let adjust = |config: &mut Config| {
         let made = Certificates::self_signed(&["mx.test".into()], None);
         config.certificates = Some(Arc::new(made.unwrap()));
         config.auth = auth;
     };
-    let world = World::on(runtime, adjust, Duration::from_secs(120)).await;
-    world.catalog.send_replace(catalog(&with_account(more)));
+    let world = EdgeFixture::on_runtime(runtime, adjust, Duration::from_secs(120)).await;
+    world
+        .catalog
+        .send_replace(catalog(&config_with_account(more)));
     world
 }
 
 /// Connects a client and completes STARTTLS and EHLO.
-pub async fn client(world: &World) -> Secured {
+pub async fn client(world: &EdgeFixture) -> TlsClient {
     let mut plain = world.client().await;
     assert_eq!(
         plain.command("STARTTLS").await,
         "220 2.0.0 ready to start TLS"
     );
-    let mut client = secure(plain.0.into_inner(), "mx.test").await;
+    let mut client = tls_handshake(plain.0.into_inner(), "mx.test").await;
     assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     client
 }
 
 /// Runs an AUTH exchange and returns the final reply.
 pub async fn log_in(
-    client: &mut Secured,
-    with: Mechanism,
+    client: &mut TlsClient,
+    mechanism: Mechanism,
     username: &str,
     password: &str,
 ) -> String {
@@ -66,8 +68,8 @@ pub async fn log_in(
         username: username.into(),
         password: password.into(),
     };
-    let (mut exchange, initial) = Exchange::new(with, &credentials, "nonce");
-    let mut command = format!("AUTH {with}");
+    let (mut exchange, initial) = Exchange::new(mechanism, &credentials, "nonce");
+    let mut command = format!("AUTH {mechanism}");
     if let Some(initial) = initial {
         command += &format!(" {}", line::encode(&initial).expose());
     }
@@ -86,10 +88,10 @@ pub async fn log_in(
 #[tokio::test]
 async fn mail_is_attributed_to_account_for_each_mechanism() {
     let world = world(AuthUse::Optional, "").await;
-    for with in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
+    for mechanism in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
         let mut client = client(&world).await;
-        let reply = log_in(&mut client, with, "Ann", "right").await;
-        assert_eq!(reply, "235 2.7.0 authentication successful", "{with}");
+        let reply = log_in(&mut client, mechanism, "Ann", "right").await;
+        assert_eq!(reply, "235 2.7.0 authentication successful", "{mechanism}");
         let content = b"From: Ann <ann@client.example>\r\n\r\nx\r\n";
         let reply = client
             .mail("ann@client.example", &["b@else.example"], content)
@@ -153,17 +155,17 @@ async fn suspension_is_revealed_only_with_correct_password() {
 }
 
 #[tokio::test]
-async fn foreign_senders_are_refused_in_the_envelope_and_in_from() {
+async fn unauthorized_sender_is_rejected_in_envelope_and_from_field() {
     let world = world(AuthUse::Optional, "").await;
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
-    let why = "account ann of default may not send as boss@bank.example, but as client.example";
+    let reason = "account ann of default may not send as boss@bank.example, but as client.example";
     let reply = client.command("MAIL FROM:<boss@bank.example>").await;
-    assert_eq!(reply, format!("553 5.7.1 {why}"));
+    assert_eq!(reply, format!("553 5.7.1 {reason}"));
     for sender in ["ann@client.example", ""] {
         let content = b"From: boss@bank.example\r\n\r\nx\r\n";
         let reply = client.mail(sender, &["b@else.example"], content).await;
-        assert_eq!(reply, format!("550 5.7.1 {why}"), "<{sender}>");
+        assert_eq!(reply, format!("550 5.7.1 {reason}"), "<{sender}>");
     }
     assert!(world.store.messages().is_empty());
     let content = b"From: ann@client.example\r\n\r\nx\r\n";
@@ -191,7 +193,7 @@ async fn networks_relay_without_a_login_unless_it_is_required() {
 }
 
 #[tokio::test]
-async fn the_self_signed_certificate_is_for_logins_only() {
+async fn self_signed_starttls_is_offered_only_with_accounts() {
     let world = world(AuthUse::Optional, "").await;
     assert!(
         world
@@ -201,7 +203,7 @@ async fn the_self_signed_certificate_is_for_logins_only() {
             .await
             .starts_with("220 ")
     );
-    world.catalog.send_replace(catalog(DECLARED));
+    world.catalog.send_replace(catalog(DEFAULT_CONFIG));
     assert!(
         world
             .client()
@@ -213,12 +215,12 @@ async fn the_self_signed_certificate_is_for_logins_only() {
 }
 
 #[tokio::test]
-async fn a_device_without_tls_logs_in_where_its_network_is_named() {
+async fn plaintext_login_is_allowed_from_configured_network() {
     let port = free_port::free_port().unwrap();
     let adjust = |config: &mut Config| {
         config.listen = vec![([127, 0, 0, 1], port).into()];
     };
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let pool = format!(
         "{}---
 apiVersion: postroad.dev/v1alpha1
@@ -228,7 +230,7 @@ spec:
   listeners:
   - {{name: devices, protocol: Submission, port: {port}, auth: Required, clearTextLoginNetworks: [127.0.0.0/8]}}
 ",
-        with_account("")
+        config_with_account("")
     );
     world.catalog.send_replace(catalog(&pool));
     let mut device = Client::connect(world.address).await;
@@ -262,28 +264,30 @@ async fn account_over_hourly_limit_is_deferred() {
 }
 
 #[tokio::test]
-async fn a_session_does_not_outlive_its_password() {
+async fn session_is_closed_when_its_account_is_removed() {
     let world = world(AuthUse::Optional, "").await;
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
-    world.catalog.send_replace(catalog(DECLARED));
+    world.catalog.send_replace(catalog(DEFAULT_CONFIG));
     let reply = client.command("MAIL FROM:<ann@client.example>").await;
     assert!(reply.starts_with("421 4.7.0 "), "{reply}");
     assert_eq!(client.read_to_end().await, "");
 }
 
 #[tokio::test]
-async fn dropping_the_previous_password_ends_only_the_sessions_that_used_it() {
+async fn removing_old_password_closes_only_sessions_that_used_it() {
     let world = world(AuthUse::Optional, "").await;
     let previous = Verifier::from_password("previous", [1; sasl::SALT_BYTES]);
-    let both = with_account("").replace("']}", &format!("', '{previous}']}}"));
+    let both = config_with_account("").replace("']}", &format!("', '{previous}']}}"));
     for mechanism in [Mechanism::Plain, Mechanism::ScramSha256] {
         for (password, code) in [("right", "250 "), ("previous", "421 ")] {
             world.catalog.send_replace(catalog(&both));
             let mut client = client(&world).await;
             let reply = log_in(&mut client, mechanism, "ann", password).await;
             assert!(reply.starts_with("235 "), "{reply}");
-            world.catalog.send_replace(catalog(&with_account("")));
+            world
+                .catalog
+                .send_replace(catalog(&config_with_account("")));
             let reply = client.command("MAIL FROM:<ann@client.example>").await;
             assert!(reply.starts_with(code), "{mechanism} {password}: {reply}");
         }
@@ -319,14 +323,14 @@ async fn a_declared_listener_opens_and_closes_while_the_node_runs() {
     let pool = format!(
         "{}---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
          spec: {{listeners: [{{name: apps, protocol: Submission, port: {port}, auth: Required}}]}}\n",
-        with_account("")
+        config_with_account("")
     );
     world.catalog.send_replace(catalog(&pool));
     becomes(true).await;
     let mut client = Client::connect(([127, 0, 0, 1], port).into()).await;
     assert!(client.reply().await.starts_with("220 "));
     assert!(client.command("EHLO app.test").await.starts_with("250"));
-    world.catalog.send_replace(catalog(DECLARED));
+    world.catalog.send_replace(catalog(DEFAULT_CONFIG));
     becomes(false).await;
     let reply = client.command("MAIL FROM:<ann@client.example>").await;
     assert!(reply.starts_with("530 "), "{reply}");

@@ -8,13 +8,13 @@ use sasl::Mechanism;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
 
 use crate::logins;
-use crate::world::{Client, DECLARED, World, catalog};
+use crate::world::{Client, DEFAULT_CONFIG, EdgeFixture, catalog};
 
-const QUEUED: &str = "250 2.0.0 queued as ";
-const LOWERED: &str = "250 2.3.6 0 is the priority of this message, queued as ";
+const QUEUED_REPLY: &str = "250 2.0.0 queued as ";
+const PRIORITY_LOWERED_REPLY: &str = "250 2.3.6 0 is the priority of this message, queued as ";
 
 /// Returns true if the EHLO reply advertises MT-PRIORITY.
-async fn is_offered(client: &mut Client) -> bool {
+async fn offers_mt_priority(client: &mut Client) -> bool {
     client.send(b"EHLO [127.0.0.1]\r\n").await;
     let mut offered = false;
     loop {
@@ -30,8 +30,8 @@ async fn is_offered(client: &mut Client) -> bool {
 
 /// Sends a message with `path` after `MAIL FROM:`, checks that the final reply starts with
 /// `expected`, and returns the queued priority.
-async fn queued<S: AsyncRead + AsyncWrite + Unpin>(
-    world: &World,
+async fn send_and_get_priority<S: AsyncRead + AsyncWrite + Unpin>(
+    world: &EdgeFixture,
     client: &mut Client<S>,
     path: &str,
     to: &str,
@@ -53,25 +53,27 @@ async fn queued<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 #[tokio::test]
-async fn the_priority_of_a_submitter_reaches_the_queue_for_that_message_only() {
-    let world = World::new().await;
+async fn submitter_priority_is_queued_per_message() {
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
-    assert!(is_offered(&mut client).await);
+    assert!(offers_mt_priority(&mut client).await);
     for (parameter, priority) in [(" MT-PRIORITY=9", 9), ("", 0), (" MT-PRIORITY=-9", -9)] {
         let path = format!("<a@client.example>{parameter}");
-        let got = queued(&world, &mut client, &path, "b@else.example", QUEUED).await;
+        let got =
+            send_and_get_priority(&world, &mut client, &path, "b@else.example", QUEUED_REPLY).await;
         assert_eq!(got, priority, "{path}");
     }
 }
 
 #[tokio::test]
-async fn the_priority_of_a_client_that_logged_in_reaches_the_queue() {
+async fn authenticated_client_priority_is_queued() {
     let world = logins::world(AuthUse::Optional, "").await;
     let mut client = logins::client(&world).await;
     let reply = logins::log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     assert!(reply.starts_with("235 "), "{reply}");
     let path = "<a@client.example> MT-PRIORITY=4";
-    let got = queued(&world, &mut client, path, "b@else.example", QUEUED).await;
+    let got =
+        send_and_get_priority(&world, &mut client, path, "b@else.example", QUEUED_REPLY).await;
     assert_eq!(got, 4);
     let (facts, _) = world.store.messages().pop().unwrap();
     assert_eq!(facts.origin.unwrap().principal, "account ann of default");
@@ -79,24 +81,36 @@ async fn the_priority_of_a_client_that_logged_in_reaches_the_queue() {
 
 #[tokio::test]
 async fn untrusted_client_priority_is_capped_at_zero() {
-    let world = World::new().await;
-    let elsewhere = DECLARED.replace("127.0.0.0/8", "10.0.0.0/8");
+    let world = EdgeFixture::new().await;
+    let elsewhere = DEFAULT_CONFIG.replace("127.0.0.0/8", "10.0.0.0/8");
     world.catalog.send_replace(catalog(&elsewhere));
     let mut client = world.client().await;
-    assert!(!is_offered(&mut client).await);
-    for (requested, reply, priority) in [(9, LOWERED, 0), (0, QUEUED, 0), (-2, QUEUED, -2)] {
+    assert!(!offers_mt_priority(&mut client).await);
+    for (requested, reply, priority) in [
+        (9, PRIORITY_LOWERED_REPLY, 0),
+        (0, QUEUED_REPLY, 0),
+        (-2, QUEUED_REPLY, -2),
+    ] {
         let path = format!("<a@client.example> MT-PRIORITY={requested}");
-        let got = queued(&world, &mut client, &path, "b@inbound.example", reply).await;
+        let got =
+            send_and_get_priority(&world, &mut client, &path, "b@inbound.example", reply).await;
         assert_eq!(got, priority, "{path}");
     }
 }
 
 #[tokio::test]
 async fn priority_is_lowered_for_mail_to_another_tenant() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
     let path = "<a@client.example> MT-PRIORITY=9";
-    let got = queued(&world, &mut client, path, "b@inbound.example", LOWERED).await;
+    let got = send_and_get_priority(
+        &world,
+        &mut client,
+        path,
+        "b@inbound.example",
+        PRIORITY_LOWERED_REPLY,
+    )
+    .await;
     assert_eq!(got, 0);
 }
 
@@ -105,9 +119,9 @@ async fn disabled_mt_priority_is_not_advertised_or_accepted() {
     let disable = |config: &mut Config| {
         config.settings.disabled_extensions = vec![SmtpExtension::MtPriority];
     };
-    let world = World::with(disable, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(disable, Duration::from_secs(120)).await;
     let mut client = world.client().await;
-    assert!(!is_offered(&mut client).await);
+    assert!(!offers_mt_priority(&mut client).await);
     let command = "MAIL FROM:<a@client.example> MT-PRIORITY=1";
     let reply = client.command(command).await;
     assert!(reply.starts_with("555 5.5.4 "), "{reply}");

@@ -7,12 +7,12 @@ use edge::{AddressSource, Certificates, Config};
 use resource::ClientAddress;
 use tokio::net::TcpStream;
 
-use crate::tls::{secure, write};
-use crate::world::{Client, World};
+use crate::tls::{tls_handshake, write_certificate};
+use crate::world::{Client, EdgeFixture};
 
-const LONG: Duration = Duration::from_secs(120);
+const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 const CONTENT: &[u8] = b"a: b\r\n\r\n";
-/// A sender that `DECLARED` permits.
+/// A sender address that the default test config, `DECLARED`, permits to relay.
 const FROM: &str = "a@client.example";
 
 /// Trusts the test's own address as a proxy. Other loopback addresses remain permitted clients.
@@ -20,14 +20,14 @@ fn trust_local_proxy(config: &mut Config) {
     config.proxies = Some("127.0.0.1/32".parse().unwrap());
 }
 
-async fn connect_with_header(header: &[u8], world: &World) -> Client {
+async fn connect_with_header(header: &[u8], world: &EdgeFixture) -> Client {
     let mut client = Client::connect(world.address).await;
     client.send(header).await;
     client
 }
 
 /// Sends `header`, then returns the reply to a RCPT for an external domain.
-async fn recipient(header: &[u8], world: &World) -> String {
+async fn external_rcpt_reply(header: &[u8], world: &EdgeFixture) -> String {
     let mut client = connect_with_header(header, world).await;
     let greeting = client.reply().await;
     assert!(greeting.starts_with("220 "), "{greeting}");
@@ -36,12 +36,12 @@ async fn recipient(header: &[u8], world: &World) -> String {
     client.command("RCPT TO:<b@else.example>").await
 }
 
-fn v1(client: &str) -> Vec<u8> {
+fn proxy_v1_header(client: &str) -> Vec<u8> {
     format!("PROXY TCP4 {client} 192.0.2.25 40000 25\r\n").into_bytes()
 }
 
 /// Builds a version 2 header, with the LOCAL command if there is no address.
-fn v2(client: Option<[u8; 4]>) -> Vec<u8> {
+fn proxy_v2_header(client: Option<[u8; 4]>) -> Vec<u8> {
     let signature = b"\r\n\r\n\0\r\nQUIT\n";
     match client {
         Some(client) => [
@@ -49,7 +49,7 @@ fn v2(client: Option<[u8; 4]>) -> Vec<u8> {
             b"\x21\x11\x00\x0f",
             &client,
             &[192, 0, 2, 25, 156, 64, 0, 25],
-            // PP2_TYPE_NOOP
+            // An empty `PP2_TYPE_NOOP` TLV after the addresses, which the parser must skip.
             b"\x04\x00\x00",
         ]
         .concat(),
@@ -59,22 +59,22 @@ fn v2(client: Option<[u8; 4]>) -> Vec<u8> {
 
 #[tokio::test]
 async fn relay_permission_uses_client_address_not_proxy_address() {
-    let world = World::with(trust_local_proxy, LONG).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, LONG_TIMEOUT).await;
     for (header, code) in [
-        (v1("127.9.9.9"), "250 "),
-        (v2(Some([127, 9, 9, 9])), "250 "),
-        (v1("198.51.100.7"), "550 5.7.1"),
-        (v2(Some([198, 51, 100, 7])), "550 5.7.1"),
+        (proxy_v1_header("127.9.9.9"), "250 "),
+        (proxy_v2_header(Some([127, 9, 9, 9])), "250 "),
+        (proxy_v1_header("198.51.100.7"), "550 5.7.1"),
+        (proxy_v2_header(Some([198, 51, 100, 7])), "550 5.7.1"),
         // The header names another proxy.
-        (v1("127.0.0.1"), "550 5.7.1"),
+        (proxy_v1_header("127.0.0.1"), "550 5.7.1"),
         (b"PROXY UNKNOWN\r\n".to_vec(), "550 5.7.1"),
-        (v2(None), "550 5.7.1"),
+        (proxy_v2_header(None), "550 5.7.1"),
     ] {
-        let reply = recipient(&header, &world).await;
+        let reply = external_rcpt_reply(&header, &world).await;
         assert!(reply.starts_with(code), "{header:?}: {reply}");
     }
     // The recorded origin is the client, not the proxy.
-    let mut client = connect_with_header(&v1("127.9.9.9"), &world).await;
+    let mut client = connect_with_header(&proxy_v1_header("127.9.9.9"), &world).await;
     client.reply().await;
     client.command("EHLO client.example").await;
     let reply = client.mail(FROM, &["b@else.example"], CONTENT).await;
@@ -90,14 +90,16 @@ async fn address_source_controls_network_permissions() {
     use ClientAddress::{Connection, ProxyProtocol, Unknown};
     let named = "EdgePool.spec.clientAddress";
     for (source, reply, names_field) in [
-        (AddressSource::Stated(Connection), "250 ", false),
-        (AddressSource::Stated(ProxyProtocol), "550 5.7.1", false),
-        (AddressSource::Stated(Unknown), "550 5.7.1", false),
+        (AddressSource::Configured(Connection), "250 ", false),
+        (AddressSource::Configured(ProxyProtocol), "550 5.7.1", false),
+        (AddressSource::Configured(Unknown), "550 5.7.1", false),
         (AddressSource::Missing, "550 5.7.1", true),
         (AddressSource::MissingDefer, "451 4.7.1", true),
     ] {
-        let world = World::with(|config| config.client_address = Some(source), LONG).await;
-        let response = recipient(b"", &world).await;
+        let world =
+            EdgeFixture::with_config(|config| config.client_address = Some(source), LONG_TIMEOUT)
+                .await;
+        let response = external_rcpt_reply(b"", &world).await;
         assert!(response.starts_with(reply), "{source:?}: {response}");
         assert_eq!(
             response.contains(named),
@@ -120,14 +122,18 @@ async fn address_source_controls_network_permissions() {
 
 #[tokio::test]
 async fn fragmented_header_and_pipelined_commands_are_handled() {
-    let world = World::with(trust_local_proxy, LONG).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, LONG_TIMEOUT).await;
     let mut client = Client::connect(world.address).await;
-    for piece in v2(Some([127, 9, 9, 9])).chunks(5) {
+    for piece in proxy_v2_header(Some([127, 9, 9, 9])).chunks(5) {
         client.send(piece).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(client.reply().await.starts_with("220 "));
-    let all = [&v1("127.9.9.9")[..], b"EHLO client.example\r\nNOOP\r\n"].concat();
+    let all = [
+        &proxy_v1_header("127.9.9.9")[..],
+        b"EHLO client.example\r\nNOOP\r\n",
+    ]
+    .concat();
     let mut eager = connect_with_header(&all, &world).await;
     assert!(eager.reply().await.starts_with("220 "));
     assert!(eager.reply().await.starts_with("250"));
@@ -138,15 +144,16 @@ async fn fragmented_header_and_pipelined_commands_are_handled() {
 async fn trusted_proxy_without_header_gets_421() {
     for (first, header_timeout) in [
         (&b""[..], Duration::from_millis(300)),
-        // Longer than the test waits for the end of a connection.
-        (b"EHLO client.example\r\n", LONG),
-        (b"PROXY TCP4 nonsense\r\n", LONG),
+        // The header timeout is longer than the test waits, so the 421 must be caused by the
+        // invalid input.
+        (b"EHLO client.example\r\n", LONG_TIMEOUT),
+        (b"PROXY TCP4 nonsense\r\n", LONG_TIMEOUT),
     ] {
         let adjust = |config: &mut Config| {
             trust_local_proxy(config);
             config.proxy_header_timeout = header_timeout;
         };
-        let world = World::with(adjust, LONG).await;
+        let world = EdgeFixture::with_config(adjust, LONG_TIMEOUT).await;
         let response = connect_with_header(first, &world).await.read_to_end().await;
         assert!(
             response.starts_with("421 4.3.5 "),
@@ -158,8 +165,11 @@ async fn trusted_proxy_without_header_gets_421() {
 
 #[tokio::test]
 async fn header_from_untrusted_peer_closes_connection() {
-    let world = World::new().await;
-    for header in [v1("127.9.9.9"), v2(Some([127, 9, 9, 9]))] {
+    let world = EdgeFixture::new().await;
+    for header in [
+        proxy_v1_header("127.9.9.9"),
+        proxy_v2_header(Some([127, 9, 9, 9])),
+    ] {
         let response = connect_with_header(&header, &world)
             .await
             .read_to_end()
@@ -172,23 +182,23 @@ async fn header_from_untrusted_peer_closes_connection() {
 }
 
 #[tokio::test]
-async fn the_header_comes_before_tls() {
+async fn proxy_header_is_read_before_tls_handshake() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut Config| {
         trust_local_proxy(config);
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
-    let world = World::with(adjust, LONG).await;
+    let world = EdgeFixture::with_config(adjust, LONG_TIMEOUT).await;
     let implicit = world.edge.as_ref().unwrap().addresses()[1];
     for (client, code) in [("127.9.9.9", "250 "), ("198.51.100.7", "550 ")] {
         let mut socket = TcpStream::connect(implicit).await.unwrap();
-        tokio::io::AsyncWriteExt::write_all(&mut socket, &v1(client))
+        tokio::io::AsyncWriteExt::write_all(&mut socket, &proxy_v1_header(client))
             .await
             .unwrap();
-        let mut secured = secure(socket, "mx.test").await;
+        let mut secured = tls_handshake(socket, "mx.test").await;
         assert!(secured.reply().await.starts_with("220 "));
         secured.command("EHLO client.example").await;
         secured.command(&format!("MAIL FROM:<{FROM}>")).await;
@@ -204,21 +214,26 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
         one(config);
         trust_local_proxy(config);
     };
-    let world = World::with(proxied, LONG).await;
+    let world = EdgeFixture::with_config(proxied, LONG_TIMEOUT).await;
     let mut open = Vec::new();
-    for header in [v1("198.51.100.1"), v1("198.51.100.2"), v2(None), v2(None)] {
+    for header in [
+        proxy_v1_header("198.51.100.1"),
+        proxy_v1_header("198.51.100.2"),
+        proxy_v2_header(None),
+        proxy_v2_header(None),
+    ] {
         let mut client = connect_with_header(&header, &world).await;
         assert!(client.reply().await.starts_with("220 "));
         open.push(client);
     }
-    let mut second = connect_with_header(&v1("198.51.100.2"), &world).await;
+    let mut second = connect_with_header(&proxy_v1_header("198.51.100.2"), &world).await;
     assert!(second.reply().await.starts_with("421 4.7.0"));
 
     // An address that may be a load balancer's has no per-source limit.
     let hidden = |config: &mut Config| {
         one(config);
-        config.client_address = Some(AddressSource::Stated(ClientAddress::Unknown));
+        config.client_address = Some(AddressSource::Configured(ClientAddress::Unknown));
     };
-    let world = World::with(hidden, LONG).await;
+    let world = EdgeFixture::with_config(hidden, LONG_TIMEOUT).await;
     let (_first, _second) = (world.client().await, world.client().await);
 }

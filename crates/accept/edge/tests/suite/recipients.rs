@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::world::{World, catalog};
+use crate::world::{EdgeFixture, catalog};
 
-const LISTED: &str = "\
+const RECIPIENT_LIST_CONFIG: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -24,8 +24,8 @@ spec: {hostname: mx.test, postmaster: ops@shop.example}
 
 #[tokio::test]
 async fn unlisted_recipient_is_rejected_at_rcpt() {
-    let world = World::new().await;
-    world.catalog.send_replace(catalog(LISTED));
+    let world = EdgeFixture::new().await;
+    world.catalog.send_replace(catalog(RECIPIENT_LIST_CONFIG));
     let mut client = world.client().await;
     assert!(
         client
@@ -64,17 +64,17 @@ async fn mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let commands = Arc::new(Mutex::new(Vec::new()));
-    let hears = commands.clone();
+    let recorded = commands.clone();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            hears.lock().push("connected".to_owned());
-            tokio::spawn(converse(socket, hears.clone()));
+            recorded.lock().push("connected".to_owned());
+            tokio::spawn(serve_smtp_session(socket, recorded.clone()));
         }
     });
     (address, commands)
 }
 
-async fn converse(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
+async fn serve_smtp_session(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
     let mut socket = BufReader::new(socket);
     socket.write_all(b"220 target.test\r\n").await.unwrap();
     let mut line = String::new();
@@ -98,17 +98,17 @@ async fn converse(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
 }
 
 /// Starts an edge whose domain verifies recipients with the server at `target`.
-async fn call_forward_world(target: SocketAddr, ask: Duration) -> World {
-    call_forward_world_with_protocol("SMTP", target, ask).await
+async fn start_call_forward_edge(target: SocketAddr, check_timeout: Duration) -> EdgeFixture {
+    start_call_forward_edge_with_protocol("SMTP", target, check_timeout).await
 }
 
-async fn call_forward_world_with_protocol(
+async fn start_call_forward_edge_with_protocol(
     protocol: &str,
     target: SocketAddr,
-    ask: Duration,
-) -> World {
-    let world = World::with(
-        |config| config.call_forward_timeout = ask,
+    check_timeout: Duration,
+) -> EdgeFixture {
+    let world = EdgeFixture::with_config(
+        |config| config.call_forward_timeout = check_timeout,
         Duration::from_secs(120),
     )
     .await;
@@ -122,7 +122,7 @@ async fn call_forward_world_with_protocol(
     world
 }
 
-async fn rcpt(world: &World, local: &str) -> String {
+async fn rcpt(world: &EdgeFixture, local: &str) -> String {
     let mut client = world.client().await;
     assert!(
         client
@@ -135,12 +135,13 @@ async fn rcpt(world: &World, local: &str) -> String {
         .await
 }
 
-const TAKEN: &str = "250 2.1.5 recipient ok";
+const RCPT_OK_REPLY: &str = "250 2.1.5 recipient ok";
 
 #[tokio::test]
 async fn lmtp_target_is_greeted_with_lhlo() {
     let (target, commands) = mail_server().await;
-    let world = call_forward_world_with_protocol("LMTP", target, Duration::from_secs(30)).await;
+    let world =
+        start_call_forward_edge_with_protocol("LMTP", target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     assert_eq!(rcpt(&world, "eve").await, refused);
     assert_eq!(commands.lock()[1], "LHLO mx.test");
@@ -149,17 +150,17 @@ async fn lmtp_target_is_greeted_with_lhlo() {
 #[tokio::test]
 async fn call_forward_results_are_applied_and_cached() {
     let (target, commands) = mail_server().await;
-    let world = call_forward_world(target, Duration::from_secs(30)).await;
+    let world = start_call_forward_edge(target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     for (local, reply) in [
-        ("ann", TAKEN),
+        ("ann", RCPT_OK_REPLY),
         ("eve", refused),
-        ("busy", TAKEN),
-        ("list", TAKEN),
-        ("postmaster", TAKEN),
-        ("ann", TAKEN),
+        ("busy", RCPT_OK_REPLY),
+        ("list", RCPT_OK_REPLY),
+        ("postmaster", RCPT_OK_REPLY),
+        ("ann", RCPT_OK_REPLY),
         ("eve", refused),
-        ("busy", TAKEN),
+        ("busy", RCPT_OK_REPLY),
     ] {
         assert_eq!(rcpt(&world, local).await, reply, "{local}");
     }
@@ -189,14 +190,14 @@ async fn call_forward_results_are_applied_and_cached() {
 #[tokio::test]
 async fn unreachable_or_slow_target_accepts_recipients() {
     let away = SocketAddr::from(([127, 0, 0, 1], free_port::free_port().unwrap()));
-    let world = call_forward_world(away, Duration::from_secs(30)).await;
-    assert_eq!(rcpt(&world, "eve").await, TAKEN);
+    let world = start_call_forward_edge(away, Duration::from_secs(30)).await;
+    assert_eq!(rcpt(&world, "eve").await, RCPT_OK_REPLY);
 
     let (target, commands) = mail_server().await;
-    let world = call_forward_world(target, Duration::from_millis(300)).await;
-    assert_eq!(rcpt(&world, "slow").await, TAKEN);
+    let world = start_call_forward_edge(target, Duration::from_millis(300)).await;
+    assert_eq!(rcpt(&world, "slow").await, RCPT_OK_REPLY);
     // Later checks skip the unresponsive server.
-    assert_eq!(rcpt(&world, "eve").await, TAKEN);
+    assert_eq!(rcpt(&world, "eve").await, RCPT_OK_REPLY);
     let commands = commands.lock().clone();
     assert!(
         !commands.contains(&"RCPT TO:<eve@shop.example>".to_owned()),

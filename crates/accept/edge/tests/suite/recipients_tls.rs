@@ -1,42 +1,44 @@
-//! Recipient checks with a target that must show a trusted certificate.
+//! Tests for call-forward recipient checks against a server that must present a trusted TLS
+//! certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use edge::Certificates;
 
-use crate::world::{World, catalog};
+use crate::world::{EdgeFixture, catalog};
 
-const DOMAIN: &str = "\
+const DOMAIN_TEMPLATE: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
 spec: {domain: shop.example, inbound: INBOUND}
 ";
-const CHUNK_AFTER: Duration = Duration::from_secs(120);
+const APPEND_DEADLINE: Duration = Duration::from_secs(120);
 
-/// The target is a second edge, which knows only `ann`.
+/// A second edge acts as the call-forward target and accepts only `ann`. An unknown recipient is
+/// rejected only if that target's certificate is trusted.
 #[tokio::test]
-async fn a_target_is_asked_only_if_tls_ca_trusts_its_certificate() {
+async fn call_forward_requires_certificate_trusted_by_tls_ca() {
     let dir = tempfile::tempdir().unwrap();
-    crate::tls::write(dir.path(), "127.0.0.1");
+    crate::tls::write_certificate(dir.path(), "127.0.0.1");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let with_tls = |config: &mut edge::Config| config.certificates = Some(certificates);
-    let target = World::with(with_tls, CHUNK_AFTER).await;
-    let listed = DOMAIN.replace("INBOUND", "{recipients: {mode: List, list: [ann]}}");
+    let target = EdgeFixture::with_config(with_tls, APPEND_DEADLINE).await;
+    let listed = DOMAIN_TEMPLATE.replace("INBOUND", "{recipients: {mode: List, list: [ann]}}");
     target.catalog.send_replace(catalog(&listed));
     let port = target.edge.as_ref().unwrap().addresses()[0].port();
     let inbound = format!(
         "{{targets: [{{host: 127.0.0.1, port: {port}, tls: Required}}], \
          recipients: {{mode: CallForward}}}}"
     );
-    let declared = DOMAIN.replace("INBOUND", &inbound);
+    let declared = DOMAIN_TEMPLATE.replace("INBOUND", &inbound);
     for (tls_ca, code) in [(Some(dir.path().join("tls.crt")), "550 "), (None, "250 ")] {
         let adjust = |config: &mut edge::Config| {
             config.tls_ca = tls_ca;
             config.call_forward_timeout = Duration::from_secs(30);
         };
-        let world = World::with(adjust, CHUNK_AFTER).await;
+        let world = EdgeFixture::with_config(adjust, APPEND_DEADLINE).await;
         world.catalog.send_replace(catalog(&declared));
         let mut client = world.client().await;
         client.command("MAIL FROM:<a@else.example>").await;

@@ -1,4 +1,5 @@
-//! The self-signed certificates with clients that have only RSA or only ECDSA suites.
+//! Tests that the self-signed certificates work with clients that support only RSA or only ECDSA
+//! cipher suites.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::world::World;
+use crate::world::EdgeFixture;
 
 #[tokio::test]
 async fn rsa_and_ecdsa_clients_verify_the_edge_with_the_same_file() {
@@ -21,7 +22,7 @@ async fn rsa_and_ecdsa_clients_verify_the_edge_with_the_same_file() {
         config.certificates = Some(Arc::new(made));
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let address = world.edge.as_ref().unwrap().addresses()[1];
     let mut roots = RootCertStore::empty();
     for one in keys::read_certificates(&dir.path().join("tls.crt")).unwrap() {

@@ -1,4 +1,4 @@
-//! The public test suite for SPF (RFC 7208) through a running edge, read back from
+//! Runs the public SPF test suite (RFC 7208) against a running edge and reads the results from
 //! `Authentication-Results`.
 
 use std::io::Write;
@@ -6,13 +6,14 @@ use std::process::{Command, Stdio};
 
 use dns::Resolver;
 
-use crate::logins::with_account;
-use crate::world::border::{CONTENT, InboundFixture, VERSIONS};
+use crate::logins::config_with_account;
+use crate::world::border::{CONTENT, InboundFixture, STATE_MACHINE_VERSIONS};
 use crate::world::{Client, catalog};
 use test_support::spf_cases::{Case, scenarios};
 
-/// Prints the first SPF result of each field that it is given, as the package `authres` reads it.
-const READER: &str = "
+/// Python script that parses NUL-separated `Authentication-Results` fields with the `authres`
+/// package and prints the first SPF result of each.
+const AUTHRES_SCRIPT: &str = "
 import sys, authres
 for field in sys.stdin.read().split('\\0'):
     parsed = authres.AuthenticationResultsHeader.parse(field)
@@ -22,25 +23,25 @@ for field in sys.stdin.read().split('\\0'):
 
 /// Connects to a submission port, the only kind that accepts the two cases with no hostname in
 /// HELO. The client does not log in, so its mail is verified.
-async fn at_a_submission_port(border: &InboundFixture, case: &Case) -> Client {
-    let port = border.world.address.port();
+async fn connect_to_submission_port(fixture: &InboundFixture, case: &Case) -> Client {
+    let port = fixture.world.address.port();
     let pool = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
          spec: {{listeners: [{{name: devices, protocol: Submission, port: {port}}}]}}\n"
     );
-    let declared = &border.world.catalog;
-    let before = declared.send_replace(catalog(&(with_account("") + &pool)));
-    let client = border.connect(&case.client.to_string()).await;
+    let declared = &fixture.world.catalog;
+    let before = declared.send_replace(catalog(&(config_with_account("") + &pool)));
+    let client = fixture.connect(&case.client.to_string()).await;
     declared.send_replace(before);
     client
 }
 
 /// Returns our `Authentication-Results` field, or `None` if MAIL rejects the case's sender.
-async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
-    let mut client = border.connect(&case.client.to_string()).await;
+async fn field(fixture: &InboundFixture, case: &Case) -> Option<String> {
+    let mut client = fixture.connect(&case.client.to_string()).await;
     let hello = format!("EHLO {}", case.helo);
     if !client.command(&hello).await.starts_with("250 ") {
-        client = at_a_submission_port(border, case).await;
+        client = connect_to_submission_port(fixture, case).await;
         assert!(client.command(&hello).await.starts_with("250 "));
     }
     let reply = client
@@ -51,12 +52,12 @@ async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
     }
     client.command("RCPT TO:<a@inbound.example>").await;
     client.command("DATA").await;
-    let stored = border.stored(&client.command(&format!("{CONTENT}.")).await);
+    let stored = fixture.stored_message(&client.command(&format!("{CONTENT}.")).await);
     Some(stored.text.split_once("\r\nReceived: ").unwrap().0.into())
 }
 
 /// Parses the fields with Python's `authres`. Returns `None` if it is not installed.
-fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
+fn parse_with_authres(fields: &[String]) -> Option<Vec<String>> {
     let has_it = |python: &&str| {
         let tried = Command::new(python).args(["-c", "import authres"]).output();
         tried.is_ok_and(|tried| tried.status.success())
@@ -64,7 +65,7 @@ fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
     let python = ["python3", "/usr/bin/python3"].into_iter().find(has_it)?;
     let mut reader = Command::new(python);
     reader
-        .args(["-c", READER])
+        .args(["-c", AUTHRES_SCRIPT])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
     let mut reader = reader.spawn().unwrap();
@@ -93,15 +94,16 @@ async fn local_spf_case_results_appear_in_header() {
     check_suite(suite, 12, 0).await;
 }
 
-/// `invalid` cases have a sender or a greeting that SMTP does not allow.
+/// Runs the SPF cases in `suite`. Expects `valid` cases to produce an SPF result, and `invalid`
+/// cases to be rejected because SMTP does not allow their sender or HELO name.
 async fn check_suite(suite: &str, valid: usize, invalid: usize) {
     let (mut fields, mut results, mut refused) = (Vec::new(), Vec::new(), Vec::new());
     for scenario in scenarios(suite) {
         let adjust =
             |config: &mut edge::Config| config.resolver = Resolver::scripted(scenario.zone);
-        let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
+        let fixture = InboundFixture::with_config(STATE_MACHINE_VERSIONS[0], "", adjust).await;
         for case in scenario.cases {
-            let Some(field) = field(&border, &case).await else {
+            let Some(field) = field(&fixture, &case).await else {
                 refused.push(case.name);
                 continue;
             };
@@ -120,7 +122,7 @@ async fn check_suite(suite: &str, valid: usize, invalid: usize) {
         (valid, invalid),
         "{refused:?}"
     );
-    match read_by_authres(&fields) {
+    match parse_with_authres(&fields) {
         Some(read) => assert_eq!(read, results),
         // Write directly, because the test runner captures `eprintln!`.
         None => std::io::stderr()

@@ -1,4 +1,4 @@
-//! A client that connects before the edge has heard from the queue.
+//! Tests a client that connects before the edge has first reached the queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use rpc::{NodeTls, Role, pki};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{Client, DECLARED, Store, catalog};
+use crate::world::{Client, DEFAULT_CONFIG, FakeQueueStore, catalog};
 
 #[tokio::test]
 async fn first_client_waits_for_queue_format_version() {
@@ -30,9 +30,13 @@ async fn first_client_waits_for_queue_format_version() {
     };
     let queue = QueueClient::with_append_deadline(queue, Duration::from_secs(120));
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
-    let mut config = edge::Config::new("e1", resource::ProcessName::explicit("mx.test"), listen);
+    let mut config = edge::Config::new(
+        "e1",
+        resource::ProcessHostnames::explicit("mx.test"),
+        listen,
+    );
     config.resolver = dns::Resolver::scripted(dns::Scripted::new());
-    let (_declare, declared) = watch::channel(catalog(DECLARED));
+    let (_declare, declared) = watch::channel(catalog(DEFAULT_CONFIG));
     let edge = edge::start(config, queue, declared, CancellationToken::new()).unwrap();
 
     let mut client = Client::connect(edge.addresses()[0]).await;
@@ -41,7 +45,7 @@ async fn first_client_waits_for_queue_format_version() {
         state_machine: proto::version::STATE_MACHINE,
         ..fake_queue::single_node_topology(address, 4)
     };
-    let store = Arc::new(Store::default());
+    let store = Arc::new(FakeQueueStore::default());
     let _queue = FakeQueue::start_on(listener, address, queue_tls, topology, store);
 
     assert!(client.reply().await.starts_with("220 "));

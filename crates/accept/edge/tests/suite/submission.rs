@@ -1,10 +1,10 @@
 //! Tests for nonconforming submissions from applications and devices.
 
-use crate::world::{Client, World};
+use crate::world::{Client, EdgeFixture};
 
 #[tokio::test]
 async fn nonconforming_device_mail_is_accepted_and_repaired() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = Client::connect(world.address).await;
     assert!(client.reply().await.starts_with("220 "));
     client.send(b"HELO raid controller 1\n").await;
@@ -46,20 +46,23 @@ async fn nonconforming_device_mail_is_accepted_and_repaired() {
     assert_eq!(facts.origin.unwrap().message_id, id);
 }
 
-/// Otherwise the client would wait minutes for a reply.
+/// A final dot with bare LFs must be rejected at once. If it were ignored, the client would wait
+/// minutes for a reply.
 #[tokio::test]
 async fn bare_lf_terminator_is_rejected_immediately() {
-    let world = World::new().await;
+    let world = EdgeFixture::new().await;
     let mut client = world.client().await;
-    client.begin("a@client.example", &["b@else.example"]).await;
+    client
+        .begin_data("a@client.example", &["b@else.example"])
+        .await;
     client.send(b"Subject: x\n\ntext\n.\n").await;
     assert!(client.reply().await.starts_with("554 5.5.2 "));
     assert!(world.store.messages().is_empty());
 }
 
 #[tokio::test]
-async fn an_application_without_helo_may_put_names_into_its_envelope() {
-    let world = World::new().await;
+async fn missing_helo_and_display_names_in_envelope_are_accepted() {
+    let world = EdgeFixture::new().await;
     let mut client = Client::connect(world.address).await;
     assert!(client.reply().await.starts_with("220 "));
     let to = ["<b@b\u{fc}cher.example>"];

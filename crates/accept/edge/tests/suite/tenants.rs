@@ -2,35 +2,37 @@
 
 use std::time::Duration;
 
-use crate::world::border::{CONTENT, InboundFixture, STRANGER, SUBMITTER, VERSIONS, declared};
+use crate::world::border::{
+    CONTENT, InboundFixture, STATE_MACHINE_VERSIONS, SUBMITTER_IP, UNAUTHORIZED_IP, inbound_config,
+};
 use crate::world::catalog;
 
-/// Declares further RelayDomains, each as its namespace and its spec.
-fn declare(border: &InboundFixture, domains: &[(&str, &str)]) {
-    let mut text = declared("");
+/// Replaces the catalog with the default config plus a RelayDomain for each (namespace, spec) pair.
+fn declare_domains(fixture: &InboundFixture, domains: &[(&str, &str)]) {
+    let mut text = inbound_config("");
     for (n, (namespace, spec)) in domains.iter().enumerate() {
         text += &format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
              metadata: {{name: more{n}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
         );
     }
-    border.world.catalog.send_replace(catalog(&text));
+    fixture.world.catalog.send_replace(catalog(&text));
 }
 
 #[tokio::test]
-async fn only_the_tenants_own_clients_may_route_through_its_domain() {
+async fn source_routing_is_allowed_only_for_tenants_own_clients() {
     const OWN: &str = "10.1.1.1";
-    let border = InboundFixture::new("").await;
+    let fixture = InboundFixture::new("").await;
     let own = "domain: own.example, outbound: {networks: [10.0.0.0/8]}";
-    declare(&border, &[("other", own)]);
+    declare_domains(&fixture, &[("other", own)]);
     for (address, sender, routed_reply) in [
-        (STRANGER, "a@far.example", "550 5.7.1 "),
-        (STRANGER, "", "550 5.7.1 "),
-        (SUBMITTER, "a@client.example", "550 5.7.1 "),
+        (UNAUTHORIZED_IP, "a@far.example", "550 5.7.1 "),
+        (UNAUTHORIZED_IP, "", "550 5.7.1 "),
+        (SUBMITTER_IP, "a@client.example", "550 5.7.1 "),
         (OWN, "a@far.example", "550 5.7.1 "),
         (OWN, "a@own.example", "250 "),
     ] {
-        let mut client = border.client(address).await;
+        let mut client = fixture.client(address).await;
         client.command(&format!("MAIL FROM:<{sender}>")).await;
         for local in ["b%x.example", "x.example!b", "\"b@x.example\"", "\"b\\%x\""] {
             let reply = client
@@ -47,16 +49,16 @@ async fn only_the_tenants_own_clients_may_route_through_its_domain() {
 }
 
 #[tokio::test]
-async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
-    let border = InboundFixture::new("").await;
+async fn cross_tenant_mail_is_verified_unless_client_owns_from_domain() {
+    let fixture = InboundFixture::new("").await;
     let to = ["b@else.example", "b@enforce.example"];
-    let forged = border.send(SUBMITTER, &to, CONTENT).await;
+    let forged = fixture.send(SUBMITTER_IP, &to, CONTENT).await;
     assert!(
         forged.starts_with("550 5.7.1 refused by the DMARC"),
         "{forged}"
     );
-    let reported = border
-        .send_accepted(SUBMITTER, &["b@inbound.example"], CONTENT)
+    let reported = fixture
+        .send_accepted(SUBMITTER_IP, &["b@inbound.example"], CONTENT)
         .await;
     reported.assert_results_contain(&["dmarc=fail"]);
     assert_eq!(
@@ -65,48 +67,48 @@ async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
     );
 
     let inbound = "domain: own.example, inbound: {verification: Enforce}";
-    declare(&border, &[("default", inbound)]);
-    let within = border
-        .send_accepted(SUBMITTER, &["b@own.example"], CONTENT)
+    declare_domains(&fixture, &[("default", inbound)]);
+    let within = fixture
+        .send_accepted(SUBMITTER_IP, &["b@own.example"], CONTENT)
         .await;
     assert!(within.text.starts_with("Received: "), "{}", within.text);
 
     // The client may now send for this domain, although its address fails SPF.
     let bank = "domain: bank.example, outbound: {networks: [127.0.0.0/8]}";
-    declare(&border, &[("default", bank)]);
-    let own = border.send_accepted(SUBMITTER, &to, CONTENT).await;
+    declare_domains(&fixture, &[("default", bank)]);
+    let own = fixture.send_accepted(SUBMITTER_IP, &to, CONTENT).await;
     assert!(own.text.starts_with("Received: "), "{}", own.text);
 
     let bounce = b"From: MAILER-DAEMON@host.bank.example\r\n\r\nx\r\n";
-    let mut client = border.client(SUBMITTER).await;
+    let mut client = fixture.client(SUBMITTER_IP).await;
     let reply = client.mail("", &["b@enforce.example"], bounce).await;
     assert!(reply.starts_with("250 "), "{reply}");
 
     let anybody = "domain: '*', outbound: {networks: [127.0.0.0/8]}";
-    declare(&border, &[("default", anybody)]);
-    let forged = border.send(SUBMITTER, &to, CONTENT).await;
+    declare_domains(&fixture, &[("default", anybody)]);
+    let forged = fixture.send(SUBMITTER_IP, &to, CONTENT).await;
     assert!(forged.starts_with("550 5.7.1 "), "{forged}");
 }
 
 #[tokio::test]
 async fn from_header_selects_tenant_for_null_sender() {
-    let border = InboundFixture::new("").await;
+    let fixture = InboundFixture::new("").await;
     let limited =
         "domain: a.example, outbound: {networks: [10.0.0.0/8], limits: {messagesPerHour: 2}}";
     let shared = "domain: b.example, inbound: {}, outbound: {networks: [10.0.0.0/8], class: bulk}";
     let elsewhere = "domain: c.example, outbound: {networks: [172.16.0.0/12]}";
-    declare(&border, &[("a", limited), ("b", shared), ("c", elsewhere)]);
-    let mut client = border.client("10.1.1.1").await;
+    declare_domains(&fixture, &[("a", limited), ("b", shared), ("c", elsewhere)]);
+    let mut client = fixture.client("10.1.1.1").await;
     let mut send = async |author: &str, to: &str| {
         let content = format!("From: {author}\r\n\r\nx\r\n");
         client.mail("", &[to], content.as_bytes()).await
     };
     for (author, to, owner) in [
         ("x@a.example", "x@else.example", "a/default of a.example"),
-        // That tenant does not permit the client, so the mail belongs to the first tenant that
-        // does.
+        // The tenant of c.example does not permit the client's network, so the mail is assigned to
+        // the first tenant that does.
         ("x@c.example", "x@else.example", "a/default of a.example"),
-        // The first tenant's limit is used up by now.
+        // Tenant `a` has used up its hourly limit by now, which must not affect tenant `b`.
         ("x@b.example", "x@else.example", "b/bulk of b.example"),
         (
             "MAILER-DAEMON@mx.b.example",
@@ -115,7 +117,7 @@ async fn from_header_selects_tenant_for_null_sender() {
         ),
         ("x@b.example", "x@b.example", "b/default of b.example"),
     ] {
-        let facts = border.stored(&send(author, to).await).facts;
+        let facts = fixture.stored_message(&send(author, to).await).facts;
         let principal = facts.origin.unwrap().principal;
         let principal = principal.replace("network 10.0.0.0/8 ", "");
         assert_eq!(
@@ -129,17 +131,20 @@ async fn from_header_selects_tenant_for_null_sender() {
 
 #[tokio::test]
 async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
-    // With minimum memory, 1 MiB may be buffered: four of these headers, plus one on overdraft.
+    // With the minimum memory budget, 1 MiB may be buffered. That fits four of these headers, and
+    // one more message may exceed the budget.
     let adjust = |config: &mut edge::Config| {
-        config.body_bytes = 0;
-        config.chunk_after = Duration::from_millis(200);
+        config.body_memory_bytes = 0;
+        config.chunk_flush_delay = Duration::from_millis(200);
     };
-    let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
+    let fixture = InboundFixture::with_config(STATE_MACHINE_VERSIONS[0], "", adjust).await;
     let header = format!("From: a@client.example\r\n{}", "X: y\r\n".repeat(42_000));
     let mut stalled = Vec::new();
     for _ in 0..8 {
-        let mut client = border.client(SUBMITTER).await;
-        client.begin("a@client.example", &["b@else.example"]).await;
+        let mut client = fixture.client(SUBMITTER_IP).await;
+        client
+            .begin_data("a@client.example", &["b@else.example"])
+            .await;
         client.send(header.as_bytes()).await;
         stalled.push(client);
     }

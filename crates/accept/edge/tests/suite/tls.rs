@@ -1,4 +1,4 @@
-//! STARTTLS and implicit TLS with a real TLS client.
+//! Tests for STARTTLS and implicit TLS with a real TLS client.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::world::{Client, World};
+use crate::world::{Client, EdgeFixture};
 
 /// Maximum time until changed certificate files take effect.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,10 +62,10 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 }
 
-pub type Secured = Client<TlsStream<TcpStream>>;
+pub type TlsClient = Client<TlsStream<TcpStream>>;
 
 /// Performs a client handshake with `name` as SNI.
-pub async fn secure(socket: TcpStream, name: &str) -> Secured {
+pub async fn tls_handshake(socket: TcpStream, name: &str) -> TlsClient {
     let config =
         rustls::ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -80,7 +80,7 @@ pub async fn secure(socket: TcpStream, name: &str) -> Secured {
     Client(BufReader::new(handshake.unwrap()))
 }
 
-fn certificate(client: &Secured) -> CertificateDer<'static> {
+fn peer_certificate(client: &TlsClient) -> CertificateDer<'static> {
     let connection = client.0.get_ref().get_ref().1;
     connection.peer_certificates().unwrap()[0]
         .clone()
@@ -89,7 +89,7 @@ fn certificate(client: &Secured) -> CertificateDer<'static> {
 
 /// Atomically replaces each of the certificate and key files for `name`, and returns the
 /// certificate.
-pub fn write(dir: &Path, name: &str) -> CertificateDer<'static> {
+pub fn write_certificate(dir: &Path, name: &str) -> CertificateDer<'static> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
     std::fs::create_dir_all(dir).unwrap();
     for (file, text) in [
@@ -102,21 +102,22 @@ pub fn write(dir: &Path, name: &str) -> CertificateDer<'static> {
     made.cert.der().clone()
 }
 
-/// An edge with certificates in `dir`; the second address has implicit TLS.
-async fn world(dir: &Path, handshake: Duration) -> (World, SocketAddr) {
+/// Starts an edge with the certificates in `dir`. Returns it and the address of its implicit TLS
+/// listener.
+async fn world(dir: &Path, handshake: Duration) -> (EdgeFixture, SocketAddr) {
     let certificates = Arc::new(Certificates::load(dir, None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
         config.handshake_timeout = handshake;
     };
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let implicit = world.edge.as_ref().unwrap().addresses()[1];
     (world, implicit)
 }
 
-async fn implicit(address: SocketAddr, name: &str) -> Secured {
-    let mut client = secure(TcpStream::connect(address).await.unwrap(), name).await;
+async fn implicit(address: SocketAddr, name: &str) -> TlsClient {
+    let mut client = tls_handshake(TcpStream::connect(address).await.unwrap(), name).await;
     assert!(client.reply().await.starts_with("220 "));
     assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     client
@@ -125,14 +126,14 @@ async fn implicit(address: SocketAddr, name: &str) -> Secured {
 #[tokio::test]
 async fn starttls_is_recorded_in_trace_and_origin() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let (world, _) = world(dir.path(), Duration::from_secs(30)).await;
     let mut plain = world.client().await;
     assert_eq!(
         plain.command("STARTTLS").await,
         "220 2.0.0 ready to start TLS"
     );
-    let mut client = secure(plain.0.into_inner(), "mx.test").await;
+    let mut client = tls_handshake(plain.0.into_inner(), "mx.test").await;
     assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     let reply = client
         .mail(
@@ -158,16 +159,16 @@ async fn starttls_is_recorded_in_trace_and_origin() {
 
 /// CVE-2011-0411: plaintext commands pipelined after STARTTLS must not run after the handshake.
 #[tokio::test]
-async fn commands_behind_starttls_in_clear_do_not_survive_the_handshake() {
+async fn plaintext_commands_pipelined_after_starttls_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let (world, _) = world(dir.path(), Duration::from_secs(30)).await;
     let mut plain = world.client().await;
     plain
         .send(b"STARTTLS\r\nEHLO evil.test\r\nMAIL FROM:<a@client.example>\r\n")
         .await;
     assert!(plain.reply().await.starts_with("220 "));
-    let mut client = secure(plain.0.into_inner(), "mx.test").await;
+    let mut client = tls_handshake(plain.0.into_inner(), "mx.test").await;
     let reply = client.command("RCPT TO:<b@else.example>").await;
     assert_eq!(reply, "503 5.5.1 bad sequence of commands");
     assert!(client.command("NOOP").await.starts_with("250 2.0.0 ok"));
@@ -177,16 +178,20 @@ async fn commands_behind_starttls_in_clear_do_not_survive_the_handshake() {
 async fn certificate_reload_affects_only_new_handshakes() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-    let (first, other) = (write(&a, "a.test"), write(&b, "b.test"));
+    let (first, other) = (
+        write_certificate(&a, "a.test"),
+        write_certificate(&b, "b.test"),
+    );
     let (world, address) = world(dir.path(), Duration::from_secs(30)).await;
     let mut open = implicit(address, "a.test").await;
-    assert_eq!(certificate(&open), first);
-    assert_eq!(certificate(&implicit(address, "b.test").await), other);
-    open.begin("a@client.example", &["b@else.example"]).await;
+    assert_eq!(peer_certificate(&open), first);
+    assert_eq!(peer_certificate(&implicit(address, "b.test").await), other);
+    open.begin_data("a@client.example", &["b@else.example"])
+        .await;
 
-    let second = write(&a, "a.test");
+    let second = write_certificate(&a, "a.test");
     let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
-    while certificate(&implicit(address, "a.test").await) != second {
+    while peer_certificate(&implicit(address, "a.test").await) != second {
         assert!(
             tokio::time::Instant::now() < until,
             "not in use after {RELOAD_TIMEOUT:?}"
@@ -197,10 +202,10 @@ async fn certificate_reload_affects_only_new_handshakes() {
     assert!(open.reply().await.starts_with("250 2.0.0 queued"));
     assert!(open.command("QUIT").await.starts_with("221 "));
 
-    // A key without its certificate changes nothing.
+    // Replacing the key with one that does not match leaves the current certificate in use.
     std::fs::copy(b.join("tls.key"), a.join("tls.key")).unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(certificate(&implicit(address, "a.test").await), second);
+    assert_eq!(peer_certificate(&implicit(address, "a.test").await), second);
     assert_eq!(world.store.messages().len(), 1);
 }
 
@@ -209,10 +214,10 @@ async fn starttls_is_offered_once_a_certificate_appears() {
     let dir = tempfile::tempdir().unwrap();
     let certificates = Arc::new(Certificates::load_or_wait(dir.path(), Some("late")).unwrap());
     let adjust = |config: &mut edge::Config| config.certificates = Some(certificates);
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let starttls = async || world.client().await.command("STARTTLS").await;
     assert!(starttls().await.starts_with("502 "));
-    write(&dir.path().join("late"), "mx.test");
+    write_certificate(&dir.path().join("late"), "mx.test");
     let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     while !starttls().await.starts_with("220 ") {
         assert!(
@@ -226,7 +231,7 @@ async fn starttls_is_offered_once_a_certificate_appears() {
 #[tokio::test]
 async fn stalled_handshake_times_out() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let (world, address) = world(dir.path(), Duration::from_millis(300)).await;
     let silent: Client = Client::connect(address).await;
     let mut plain = world.client().await;
@@ -238,13 +243,13 @@ async fn stalled_handshake_times_out() {
 #[tokio::test]
 async fn required_starttls_rejects_plaintext_mail() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
         config.starttls = edge::StartTlsPolicy::Required;
     };
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let mut client = world.client().await;
     let reply = client.command("MAIL FROM:<a@client.example>").await;
     assert_eq!(reply, "530 5.7.0 must issue STARTTLS first");
@@ -253,13 +258,13 @@ async fn required_starttls_rejects_plaintext_mail() {
 #[tokio::test]
 async fn disabled_starttls_is_not_offered_despite_certificate() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "mx.test");
+    write_certificate(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
         config.starttls = edge::StartTlsPolicy::Never;
     };
-    let world = World::with(adjust, Duration::from_secs(120)).await;
+    let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
     let mut client = world.client().await;
     let offered = client.command("EHLO client.example").await;
     assert!(!offered.contains("STARTTLS"), "{offered}");

@@ -1,11 +1,11 @@
-//! What an account may do.
+//! Tests for account logins, sender authorization and quotas.
 
 use super::*;
 
 #[test]
 fn an_account_sends_as_its_own_addresses_only() {
-    let catalog = with_account("secret", "");
-    let client = logged_in(&catalog);
+    let catalog = catalog_with_account("secret", "");
+    let client = logged_in_client(&catalog);
     for (address, answer) in [
         ("ann@shop.example", "yes"),
         ("any@shop.example", "yes"),
@@ -21,25 +21,25 @@ fn an_account_sends_as_its_own_addresses_only() {
         ),
     ] {
         assert_eq!(
-            reply_text(sender(&catalog, &client, &path(address))),
+            reply_text(check_sender(&catalog, &client, &path(address))),
             answer
         );
     }
     // Network permissions apply only to clients that are not logged in.
-    let mut inside = from(Some("10.1.2.3"));
+    let mut inside = client_from(Some("10.1.2.3"));
     let foreign = path("bob@news.example");
-    assert_eq!(sender(&catalog, &inside, &foreign), Ok(()));
+    assert_eq!(check_sender(&catalog, &inside, &foreign), Ok(()));
     inside.account = client.account;
-    assert!(sender(&catalog, &inside, &foreign).is_err());
+    assert!(check_sender(&catalog, &inside, &foreign).is_err());
 }
 
 #[test]
 fn header_authors_must_belong_to_account() {
-    let catalog = with_account("secret", "");
-    let client = logged_in(&catalog);
+    let catalog = catalog_with_account("secret", "");
+    let client = logged_in_client(&catalog);
     let answer = |client: &Client, header: &str| {
         let authors = Authors::from_header(header.as_bytes());
-        reply_text(content(&catalog, client, authors.as_ref()))
+        reply_text(check_authors(&catalog, client, authors.as_ref()))
     };
     assert_eq!(answer(&client, "From: Ann <ann@shop.example>\r\n"), "yes");
     for foreign in [
@@ -62,13 +62,16 @@ fn header_authors_must_belong_to_account() {
         assert!(answer(&client, none).starts_with("550 5.7.1 the "));
     }
     // Authors are not checked without a login.
-    assert_eq!(answer(&from(None), "From: ceo@bank.example\r\n"), "yes");
+    assert_eq!(
+        answer(&client_from(None), "From: ceo@bank.example\r\n"),
+        "yes"
+    );
 }
 
 #[test]
 fn account_is_principal_except_for_other_tenants_domains() {
-    let catalog = with_account("secret", ", class: alerts");
-    let client = logged_in(&catalog);
+    let catalog = catalog_with_account("secret", ", class: alerts");
+    let client = logged_in_client(&catalog);
     let admitted = |to| {
         let admission = rcpt(&catalog, &client, Some("shop.example"), to).unwrap();
         let principal = admission.principal.as_deref().unwrap_or("nobody");
@@ -88,21 +91,21 @@ fn account_is_principal_except_for_other_tenants_domains() {
 #[test]
 fn login_rejection_does_not_leak_account_state() {
     let answer = |catalog: &Catalog, address: Option<&str>, name: &str| {
-        let mut client = from(address);
+        let mut client = client_from(address);
         client.account = catalog.account(name).cloned();
-        let guess = login(&client, false).map_err(|refusal| refusal.reply());
+        let guess = check_login(&client, false).map_err(|refusal| refusal.reply());
         assert_eq!(guess, Err(message::Reply::auth_failed()));
-        reply_text(login(&client, true))
+        reply_text(check_login(&client, true))
     };
     let failed = "535 5.7.8 authentication failed: wrong user name or password";
-    let open = with_account("secret", "");
+    let open = catalog_with_account("secret", "");
     assert_eq!(answer(&open, None, "ANN@team-a"), "yes");
     assert_eq!(answer(&open, None, "ann"), failed);
-    let bound = with_account("secret", ", networks: [192.0.2.0/24]");
+    let bound = catalog_with_account("secret", ", networks: [192.0.2.0/24]");
     assert_eq!(answer(&bound, Some("192.0.2.1"), "ann@team-a"), "yes");
     assert_eq!(answer(&bound, Some("10.1.2.3"), "ann@team-a"), failed);
     assert_eq!(answer(&bound, None, "ann@team-a"), failed);
-    let suspended = with_account("secret", ", state: Suspended");
+    let suspended = catalog_with_account("secret", ", state: Suspended");
     assert_eq!(
         answer(&suspended, None, "ann@team-a"),
         "535 5.7.13 this account is suspended"
@@ -111,13 +114,17 @@ fn login_rejection_does_not_leak_account_state() {
 
 #[test]
 fn session_ends_when_credential_is_revoked() {
-    let client = logged_in(&with_account("secret", ""));
-    let sends = |catalog: &Catalog| reply_text(sender(catalog, &client, &path("ann@shop.example")));
-    assert_eq!(sends(&with_account("secret", ", class: bulk")), "yes");
+    let client = logged_in_client(&catalog_with_account("secret", ""));
+    let sends =
+        |catalog: &Catalog| reply_text(check_sender(catalog, &client, &path("ann@shop.example")));
+    assert_eq!(
+        sends(&catalog_with_account("secret", ", class: bulk")),
+        "yes"
+    );
     for changed in [
-        with_account("other", ""),
-        with_account("secret", ", state: Suspended"),
-        with_account("secret", ", networks: [10.0.0.0/8]"),
+        catalog_with_account("other", ""),
+        catalog_with_account("secret", ", state: Suspended"),
+        catalog_with_account("secret", ", networks: [10.0.0.0/8]"),
         catalog(),
     ] {
         assert!(
@@ -129,12 +136,12 @@ fn session_ends_when_credential_is_revoked() {
 }
 
 #[test]
-fn logins_are_offered_where_somebody_can_log_in() {
-    let (none, some) = (catalog(), with_account("secret", ""));
+fn auth_offer_depends_on_listener_accounts_and_network() {
+    let (none, some) = (catalog(), catalog_with_account("secret", ""));
     let offered = |catalog: &Catalog, auth, address| {
-        let mut client = from(address);
+        let mut client = client_from(address);
         client.listener = listener(auth);
-        offer(catalog, &client).map(|offer| (offer.required, offer.in_clear))
+        login_offer(catalog, &client).map(|offer| (offer.required, offer.allows_plaintext))
     };
     let (device, outside) = (Some("192.168.1.7"), Some("192.0.2.1"));
     for (catalog, auth, address, answer) in [
@@ -155,16 +162,19 @@ fn logins_are_offered_where_somebody_can_log_in() {
 
 #[test]
 fn quota_comes_from_account_or_network() {
-    let catalog = with_account("secret", ", limits: {recipientsPerHour: 9}");
+    let catalog = catalog_with_account("secret", ", limits: {recipientsPerHour: 9}");
     let limits = |client: &Client, sender: &str| {
         let found = quota(&catalog, client, &path(sender), 1).unwrap();
         found.map(|quota| (quota.owner.to_string(), quota.messages, quota.recipients))
     };
     let own = Some(("account ann@team-a of team-a".into(), None, Some(9)));
-    assert_eq!(limits(&logged_in(&catalog), "ann@shop.example"), own);
-    let inside = from(Some("10.1.2.3"));
+    assert_eq!(limits(&logged_in_client(&catalog), "ann@shop.example"), own);
+    let inside = client_from(Some("10.1.2.3"));
     let networks = Some(("networks of shop.example of team-a".into(), Some(7), None));
     assert_eq!(limits(&inside, "ann@shop.example"), networks);
     assert_eq!(limits(&inside, "ann@news.example"), None);
-    assert_eq!(limits(&from(Some("192.0.2.1")), "ann@shop.example"), None);
+    assert_eq!(
+        limits(&client_from(Some("192.0.2.1")), "ann@shop.example"),
+        None
+    );
 }

@@ -1,4 +1,4 @@
-//! The verdict on DMARC, for recipients with different modes.
+//! Tests for DMARC enforcement with recipients that have different verification modes.
 
 use super::*;
 
@@ -55,7 +55,7 @@ fn a_message_is_refused_only_if_all_inbound_recipients_enforce() {
     for (recipients, verified, refused) in cases {
         let reversed: Vec<&str> = recipients.iter().rev().copied().collect();
         for modes in [modes(recipients), modes(&reversed)] {
-            let found = (modes.verifies(), authentication(modes, REJECT).is_err());
+            let found = (modes.verifies(), check_dmarc(modes, REJECT).is_err());
             assert_eq!(found, (verified, refused), "{recipients:?}");
         }
     }
@@ -69,9 +69,9 @@ fn only_reject_policy_rejects_and_reply_names_domain() {
         Disposition::TempError,
         Disposition::Quarantine,
     ] {
-        assert_eq!(authentication(strict, milder), Ok(()), "{milder:?}");
+        assert_eq!(check_dmarc(strict, milder), Ok(()), "{milder:?}");
     }
-    let reply = reply_text(authentication(strict, REJECT));
+    let reply = reply_text(check_dmarc(strict, REJECT));
     let start = "550 5.7.1 refused by the DMARC policy of bank.example, which is reject";
     assert!(reply.starts_with(start), "{reply}");
 }

@@ -1,4 +1,4 @@
-//! Logins with tokens of ServiceAccounts.
+//! Tests for logins with Kubernetes ServiceAccount tokens.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
@@ -23,23 +23,25 @@ fn token(pair: &EcdsaKeyPair, audience: &str, subject: &str) -> String {
     format!("{signed}.{signature}")
 }
 
-/// Two tenants, and accounts of the first for its ServiceAccounts `web` and `bob`.
-fn declared(pair: &EcdsaKeyPair) -> Catalog {
-    let files = vec![("t.yaml".into(), DECLARED.into())];
+/// Returns a catalog with two tenants and a token issuer for the key `pair`. The first tenant has
+/// accounts for the ServiceAccounts `web` and `bob`.
+fn catalog_with_token_issuer(pair: &EcdsaKeyPair) -> Catalog {
+    let files = vec![("t.yaml".into(), TWO_TENANT_CONFIG.into())];
     let mut compiled = resource::compile_dir(files).unwrap();
-    // ServiceAccounts are declared on Kubernetes only, so no file may name one.
+    // Build the accounts directly, because config files may not name a ServiceAccount. Only
+    // Kubernetes resources may.
     compiled.documents.extend(["web", "bob"].map(|name| {
         let spec = SubmissionAccountSpec {
             senders: vec!["shop.example".into()],
             service_account_name: Some(name.into()),
             ..SubmissionAccountSpec::default()
         };
-        let of = ResourceId {
+        let resource_id = ResourceId {
             namespace: "team-a",
             name,
             generation: 1,
         };
-        submission_account(of, &spec, &AccountSecret::default()).unwrap()
+        submission_account(resource_id, &spec, &AccountSecret::default()).unwrap()
     }));
     let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
     let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
@@ -48,12 +50,12 @@ fn declared(pair: &EcdsaKeyPair) -> Catalog {
         text(x),
         text(y)
     );
-    let of = ResourceId {
+    let resource_id = ResourceId {
         namespace: "postroad",
         name: "main",
         generation: 1,
     };
-    let issuer = token_issuer(of, "https://api", &keys).unwrap();
+    let issuer = token_issuer(resource_id, "https://api", &keys).unwrap();
     compiled.documents.push(issuer);
     compiled.catalog()
 }
@@ -61,14 +63,14 @@ fn declared(pair: &EcdsaKeyPair) -> Catalog {
 #[test]
 fn a_pod_logs_in_as_its_service_account() {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-    let catalog = declared(&pair);
-    let offered = offer(&catalog, &from(None));
-    assert!(offered.is_some_and(|offer| offer.tokens));
+    let catalog = catalog_with_token_issuer(&pair);
+    let offered = login_offer(&catalog, &client_from(None));
+    assert!(offered.is_some_and(|offer| offer.accepts_tokens));
     let web = "system:serviceaccount:team-a:web";
     let answer = |username: &str, audience: &str, subject: &str| {
         let token = token(&pair, audience, subject);
         assert!(is_token(&token));
-        match bearer(&catalog, username, &token, NOW) {
+        match authenticate_bearer(&catalog, username, &token, NOW) {
             Ok(account) => account.name.to_string(),
             Err(refusal) => {
                 assert_eq!(refusal.reply(), Reply::auth_failed());
@@ -120,13 +122,13 @@ fn ordinary_password_is_not_detected_as_token() {
 #[test]
 fn a_session_ends_when_its_account_names_another_service_account() {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-    let catalog = declared(&pair);
+    let catalog = catalog_with_token_issuer(&pair);
     for (at_login, answer) in [("web", "yes"), ("retired", "421 4.7.0 ")] {
         let mut account = Account::clone(catalog.account("web@team-a").unwrap());
         account.service_account = Some(at_login.into());
-        let mut client = from(None);
+        let mut client = client_from(None);
         client.account = Some(account.logged_in_with(None));
-        let reply = reply_text(sender(&catalog, &client, &path("ann@shop.example")));
+        let reply = reply_text(check_sender(&catalog, &client, &path("ann@shop.example")));
         assert!(reply.starts_with(answer), "{at_login}: {reply}");
     }
 }

@@ -3,16 +3,16 @@
 use super::*;
 
 /// Returns the effective priority of a message from shop.example to these domains.
-fn granted(catalog: &Catalog, client: &Client, requested: i8, to: &[&str]) -> i8 {
+fn granted_priority(catalog: &Catalog, client: &Client, requested: i8, to: &[&str]) -> i8 {
     let admit = |to: &&str| rcpt(catalog, client, Some("shop.example"), to).unwrap();
     let admissions: Vec<Admission> = to.iter().map(admit).collect();
-    priority(requested, &admissions)
+    effective_priority(requested, &admissions)
 }
 
 #[test]
-fn a_submitter_raises_the_priority_only_among_its_own_tenants_mail() {
-    let catalog = with_account("right", "");
-    for client in [from(Some("10.0.0.1")), logged_in(&catalog)] {
+fn submitter_can_raise_priority_only_for_own_tenant() {
+    let catalog = catalog_with_account("right", "");
+    for client in [client_from(Some("10.0.0.1")), logged_in_client(&catalog)] {
         for (requested, to, expected) in [
             (9, &["else.example", "shop.example"][..], 9),
             (9, &["bank.example"][..], 0),
@@ -20,15 +20,21 @@ fn a_submitter_raises_the_priority_only_among_its_own_tenants_mail() {
             (1, &["bank.example", "else.example"][..], 0),
             (-3, &["else.example", "bank.example"][..], -3),
         ] {
-            let got = granted(&catalog, &client, requested, to);
+            let got = granted_priority(&catalog, &client, requested, to);
             assert_eq!(got, expected, "{requested} to {to:?}");
         }
     }
 }
 
 #[test]
-fn a_stranger_can_only_lower_the_priority() {
-    let (catalog, stranger) = (catalog(), from(Some("192.0.2.1")));
-    assert_eq!(granted(&catalog, &stranger, 1, &["shop.example"]), 0);
-    assert_eq!(granted(&catalog, &stranger, -9, &["shop.example"]), -9);
+fn untrusted_client_can_only_lower_priority() {
+    let (catalog, stranger) = (catalog(), client_from(Some("192.0.2.1")));
+    assert_eq!(
+        granted_priority(&catalog, &stranger, 1, &["shop.example"]),
+        0
+    );
+    assert_eq!(
+        granted_priority(&catalog, &stranger, -9, &["shop.example"]),
+        -9
+    );
 }

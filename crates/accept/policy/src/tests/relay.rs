@@ -4,17 +4,17 @@ use super::*;
 
 /// Evaluates the recipients of one transaction in order and returns each result.
 fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<String> {
-    let (catalog, client) = (catalog(), from(Some(client)));
+    let (catalog, client) = (catalog(), client_from(Some(client)));
     let mut admitted = None;
     let mut answers = Vec::new();
     for to in recipients {
-        let question = Recipient {
+        let question = RecipientRequest {
             sender,
             destination: &Destination::from_canonical(to),
             postmaster: false,
-            admitted: admitted.as_ref(),
+            first_admission: admitted.as_ref(),
         };
-        answers.push(match recipient(&catalog, &client, question) {
+        answers.push(match admit_recipient(&catalog, &client, question) {
             Ok(admission) => {
                 let text = format!("{}/{}", admission.tenant, admission.class);
                 admitted = Some(admission);
@@ -31,7 +31,7 @@ fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<S
 }
 
 #[test]
-fn the_relay_decision() {
+fn relay_decision_depends_on_client_sender_and_recipient() {
     let (inside, outside) = ("10.1.2.3", "192.0.2.1");
     for (client, sender, recipient, answer) in [
         // (1) inbound domain, any sender
@@ -100,7 +100,7 @@ fn the_relay_decision() {
 fn inbound_mail_has_principal_only_from_own_tenant() {
     let catalog = catalog();
     let principal = |client: Option<&str>, sender: &str, recipient: &str| {
-        let verdict = rcpt(&catalog, &from(client), Some(sender), recipient);
+        let verdict = rcpt(&catalog, &client_from(client), Some(sender), recipient);
         verdict.map(|admission| admission.principal.is_some())
     };
     let (inside, outside) = (Some("10.1.2.3"), Some("192.0.2.1"));
@@ -111,7 +111,7 @@ fn inbound_mail_has_principal_only_from_own_tenant() {
         // The recipient belongs to another tenant.
         (inside, "shop.example", "bank.example", Some(false)),
         (inside, "else.example", "shop.example", Some(false)),
-        // Hidden behind a load balancer's address.
+        // The client's address is unknown, as behind a load balancer.
         (None, "shop.example", "shop.example", Some(false)),
         (None, "shop.example", "else.example", None),
     ] {
@@ -124,16 +124,16 @@ fn inbound_mail_has_principal_only_from_own_tenant() {
 }
 
 #[test]
-fn the_postmaster_is_reachable_by_anybody_wherever_the_mail_goes() {
+fn postmaster_is_accepted_from_anyone_for_any_destination() {
     let catalog = catalog();
     let tenant = |to: &str| {
-        let question = Recipient {
+        let question = RecipientRequest {
             sender: None,
             destination: &Destination::from_canonical(to),
             postmaster: true,
-            admitted: None,
+            first_admission: None,
         };
-        let verdict = recipient(&catalog, &from(Some("192.0.2.1")), question);
+        let verdict = admit_recipient(&catalog, &client_from(Some("192.0.2.1")), question);
         verdict.unwrap().tenant
     };
     assert_eq!(&*tenant("bank.example"), "team-b");
@@ -163,11 +163,11 @@ fn recipient_of_other_tenant_or_class_is_deferred() {
 }
 
 #[test]
-fn nothing_declared_relays_nothing_and_no_configuration_defers() {
-    let client = from(Some("127.0.0.1"));
+fn empty_config_rejects_and_missing_config_defers() {
+    let client = client_from(Some("127.0.0.1"));
     let nothing = rcpt(&Catalog::default(), &client, None, "shop.example");
     assert_eq!(nothing.unwrap_err().reply.code, 550);
-    let reply = connect(None, &client).unwrap_err().reply;
+    let reply = check_connection(None, &client).unwrap_err().reply;
     assert_eq!(
         (reply.code, reply.enhanced.unwrap().to_string().as_str()),
         (421, "4.3.2")
@@ -175,18 +175,18 @@ fn nothing_declared_relays_nothing_and_no_configuration_defers() {
 }
 
 #[test]
-fn a_refusal_names_the_address_and_tells_declared_networks_why() {
+fn rejection_reason_is_shown_only_to_permitted_networks() {
     let catalog = catalog();
     let bob = Mailbox::parse("bob@else.example", false).unwrap();
     let rejection = |client: &str, sender: Option<&str>| {
         let to = bob.destination();
-        let refusal = rcpt(&catalog, &from(Some(client)), sender, to.as_str()).unwrap_err();
+        let refusal = rcpt(&catalog, &client_from(Some(client)), sender, to.as_str()).unwrap_err();
         (refusal.reason.clone(), refusal.reply_for(&bob).to_string())
     };
-    let why = "no RelayDomain lets 10.1.2.3 send as @vm";
+    let reason = "no RelayDomain lets 10.1.2.3 send as @vm";
     let inside = rejection("10.1.2.3", Some("vm"));
-    assert_eq!(inside.0, why);
-    assert_eq!(inside.1, format!("550 5.7.1 <bob@else.example>: {why}"));
+    assert_eq!(inside.0, reason);
+    assert_eq!(inside.1, format!("550 5.7.1 <bob@else.example>: {reason}"));
     let outside = rejection("192.0.2.1", Some("vm"));
     assert_eq!(outside.0, "no RelayDomain lets 192.0.2.1 send as @vm");
     assert_eq!(outside.1, "550 5.7.1 <bob@else.example>: relaying denied");

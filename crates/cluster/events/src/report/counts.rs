@@ -7,13 +7,14 @@ use message::Reason;
 // kinds' numbers.
 const CORRECTED: u16 = 13;
 /// Base of the bounce counters. A bounce's reason number is added to it.
-const BOUNCED: u16 = 13;
-/// From here on each latency bucket has two counters: delivered, then relayed.
-const LATENCY: u16 = 32;
-/// Counters in use below `LATENCY`.
-const PLAIN: usize = BOUNCED as usize + Reason::Other as usize + 1;
-/// Latency buckets: four for each power of two, up to 99 days.
-const BUCKETS: u16 = 128;
+const BOUNCE_COUNTER_BASE: u16 = 13;
+/// Number of the first latency counter. Each latency bucket has two consecutive counters:
+/// delivered, then relayed.
+const LATENCY_COUNTER_BASE: u16 = 32;
+/// Number of non-latency counters, which are numbered below `LATENCY_COUNTER_BASE`.
+const PLAIN_COUNTER_COUNT: usize = BOUNCE_COUNTER_BASE as usize + Reason::Other as usize + 1;
+/// Number of latency histogram buckets: four for each power of two, up to 99 days.
+const LATENCY_BUCKETS: u16 = 128;
 
 /// Identifies the counter that an event increments: its kind, combined with its reason or latency
 /// bucket.
@@ -22,17 +23,19 @@ pub struct Counter(pub u16);
 
 impl Counter {
     /// Every counter has a number below this.
-    pub const COUNT: usize = (LATENCY + 2 * BUCKETS) as usize;
-    /// Counts, in addition to its own counter, a success that replaces a bounce or an expiry.
+    pub const COUNT: usize = (LATENCY_COUNTER_BASE + 2 * LATENCY_BUCKETS) as usize;
+    /// Counts successful deliveries that supersede an earlier bounce or expiry. Such an event also
+    /// increments its regular counter.
     pub const CORRECTED: Self = Self(CORRECTED);
 
-    /// The counter of an event that happened `latency_ms` after acceptance. A gap has none.
+    /// Returns the counter for an event that happened `latency_ms` after acceptance, or `None` for
+    /// a `Gap` event.
     pub fn new(kind: Kind, reason: Option<Reason>, latency_ms: u64) -> Option<Self> {
         Some(Self(match kind {
             Kind::Gap => return None,
-            Kind::Delivered => LATENCY + 2 * bucket(latency_ms),
-            Kind::Relayed => LATENCY + 2 * bucket(latency_ms) + 1,
-            Kind::Bounced => BOUNCED + reason.unwrap_or(Reason::Other) as u16,
+            Kind::Delivered => LATENCY_COUNTER_BASE + 2 * bucket(latency_ms),
+            Kind::Relayed => LATENCY_COUNTER_BASE + 2 * bucket(latency_ms) + 1,
+            Kind::Bounced => BOUNCE_COUNTER_BASE + reason.unwrap_or(Reason::Other) as u16,
             other => other as u16,
         }))
     }
@@ -40,10 +43,10 @@ impl Counter {
 
 fn bucket(ms: u64) -> u16 {
     let shift = (ms | 4).ilog2() - 2;
-    (4 * shift as u16 + (ms >> shift) as u16).min(BUCKETS - 1)
+    (4 * shift as u16 + (ms >> shift) as u16).min(LATENCY_BUCKETS - 1)
 }
 
-fn middle_ms(bucket: u16) -> u64 {
+fn bucket_midpoint_ms(bucket: u16) -> u64 {
     let shift = (bucket / 4).saturating_sub(1);
     (u64::from(bucket - 4 * shift) << shift) + (1 << shift) / 2
 }
@@ -53,7 +56,7 @@ fn middle_ms(bucket: u16) -> u64 {
 pub struct LatencyHistogram {
     /// Bitmap of the non-empty buckets. Most domains get little mail, so most buckets are empty.
     used: u128,
-    /// The counts of those buckets, in order.
+    /// The count of each non-empty bucket, in bucket order.
     counts: Vec<u64>,
 }
 
@@ -63,21 +66,21 @@ impl LatencyHistogram {
         self.add(bucket(ms), 1);
     }
 
-    /// The latency that `percent` (0 to 100) of deliveries did not exceed, within 12.5 %. `None`
-    /// without deliveries.
+    /// Returns the latency that `percent` (0 to 100) of deliveries did not exceed, accurate to 12.5
+    /// %. Returns `None` if no deliveries were recorded.
     pub fn percentile_ms(&self, percent: f64) -> Option<u64> {
         let all: f64 = self.counts.iter().map(|count| *count as f64).sum();
         let rank = (all * percent / 100.0).min(all);
         let mut seen = 0.0;
         self.buckets().find_map(|(bucket, count)| {
             seen += count as f64;
-            (seen >= rank).then(|| middle_ms(bucket))
+            (seen >= rank).then(|| bucket_midpoint_ms(bucket))
         })
     }
 
     #[inline]
     pub(super) fn add(&mut self, bucket: u16, count: u64) {
-        let bit = 1u128 << bucket.min(BUCKETS - 1);
+        let bit = 1u128 << bucket.min(LATENCY_BUCKETS - 1);
         let at = (self.used & (bit - 1)).count_ones() as usize;
         if self.used & bit == 0 {
             self.used |= bit;
@@ -102,7 +105,7 @@ impl LatencyHistogram {
 pub struct Counts {
     /// Latencies of delivered and relayed recipients.
     pub latency: LatencyHistogram,
-    pub(super) plain: [u64; PLAIN],
+    pub(super) plain: [u64; PLAIN_COUNTER_COUNT],
 }
 
 impl Counts {
@@ -117,7 +120,7 @@ impl Counts {
 
     /// `Bounced` events with this reason. Those without a reason count as `Other`.
     pub fn bounced(&self, reason: Reason) -> u64 {
-        self.plain[usize::from(BOUNCED) + reason as usize]
+        self.plain[usize::from(BOUNCE_COUNTER_BASE) + reason as usize]
     }
 
     /// Successes whose recipient is also counted as bounced or expired.
@@ -134,7 +137,7 @@ impl Counts {
     /// Counts one event.
     pub fn add(&mut self, event: &Event) {
         let (reason, corrects) = match &event.detail {
-            Detail::Attempt(attempt) => (attempt.reason, attempt.corrects),
+            Detail::Attempt(attempt) => (attempt.reason, attempt.supersedes_failure),
             _ => (None, false),
         };
         let latency_ms = event.time_ms.saturating_sub(event.accepted_ms);
@@ -147,13 +150,13 @@ impl Counts {
     /// Adds to one counter. Unknown counters are ignored.
     #[inline]
     pub fn increase(&mut self, Counter(number): Counter, count: u64) {
-        if let Some(number) = number.checked_sub(LATENCY) {
+        if let Some(number) = number.checked_sub(LATENCY_COUNTER_BASE) {
             self.add_plain(Kind::Delivered as u16 + number % 2, count);
             self.latency.add(number / 2, count);
             return;
         }
         self.add_plain(number, count);
-        if number > BOUNCED {
+        if number > BOUNCE_COUNTER_BASE {
             self.add_plain(Kind::Bounced as u16, count);
         }
     }
@@ -192,7 +195,7 @@ mod tests {
                 "p{percent}: {found}"
             );
         }
-        assert_eq!(middle_ms(bucket(0)), 0);
-        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+        assert_eq!(bucket_midpoint_ms(bucket(0)), 0);
+        assert_eq!(bucket(u64::MAX), LATENCY_BUCKETS - 1);
     }
 }

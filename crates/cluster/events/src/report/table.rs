@@ -5,24 +5,25 @@ use std::cmp::Reverse;
 use super::counts::Counts;
 use crate::error::ParseError;
 use crate::event::{Detail, Event, EventId, Gap, Kind};
-use crate::varint::{Reader, put, put_bytes};
+use crate::varint::{Reader, put_bytes, put_varint};
 
 /// Format version, written as the first number of an encoded table.
-const FORMAT: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 
 /// The result of a report.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Table {
-    /// A key, with one value for each dimension, and its figures. Ordered by accepted recipients,
-    /// then by events (most first), then by key.
+    /// The report's rows: a key with one value per grouping dimension, and its counts. Sorted by
+    /// accepted recipients, then by events (both descending), then by key.
     pub rows: Vec<(Vec<String>, Counts)>,
     /// The sum of all rows, including rows dropped by the `top` limit.
     pub total: Counts,
-    /// Start of the fully covered time range. Later than requested if retention removed events.
+    /// Start of the fully covered time range, in ms since the Unix epoch. Later than requested if
+    /// retention removed events.
     pub since_ms: u64,
-    /// End of the covered time range.
+    /// End of the covered time range, in ms since the Unix epoch.
     pub until_ms: u64,
-    /// The `Gap` events within the span.
+    /// The `Gap` events, which mark missing history, within the report's time range.
     pub gaps: Vec<Event>,
 }
 
@@ -78,13 +79,13 @@ impl Table {
     /// Encodes the table for sending to another node.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        for number in [FORMAT, self.since_ms, self.until_ms] {
-            put(&mut out, number);
+        for number in [FORMAT_VERSION, self.since_ms, self.until_ms] {
+            put_varint(&mut out, number);
         }
         put_counts(&mut out, &self.total);
-        put(&mut out, self.rows.len() as u64);
+        put_varint(&mut out, self.rows.len() as u64);
         for (key, counts) in &self.rows {
-            put(&mut out, key.len() as u64);
+            put_varint(&mut out, key.len() as u64);
             key.iter()
                 .for_each(|value| put_bytes(&mut out, value.as_bytes()));
             put_counts(&mut out, counts);
@@ -93,7 +94,7 @@ impl Table {
             Detail::Gap(gap) => Some((event.id, event.time_ms, gap)),
             _ => None,
         });
-        put(&mut out, gaps.clone().count() as u64);
+        put_varint(&mut out, gaps.clone().count() as u64);
         for (id, time_ms, gap) in gaps {
             for number in [
                 id.shard.into(),
@@ -103,7 +104,7 @@ impl Table {
                 gap.first_index,
                 gap.since_ms,
             ] {
-                put(&mut out, number);
+                put_varint(&mut out, number);
             }
             put_bytes(&mut out, gap.cause.as_bytes());
         }
@@ -122,10 +123,10 @@ fn put_counts(out: &mut Vec<u8>, counts: &Counts) {
 }
 
 fn put_pairs(out: &mut Vec<u8>, pairs: impl Iterator<Item = (u16, u64)> + Clone) {
-    put(out, pairs.clone().count() as u64);
+    put_varint(out, pairs.clone().count() as u64);
     for (number, count) in pairs {
-        put(out, number.into());
-        put(out, count);
+        put_varint(out, number.into());
+        put_varint(out, count);
     }
 }
 
@@ -159,7 +160,7 @@ fn read_gap(from: &mut Reader<'_>) -> Option<Event> {
 }
 
 fn read_table(from: &mut Reader<'_>) -> Option<Table> {
-    from.number().filter(|format| *format == FORMAT)?;
+    from.number().filter(|format| *format == FORMAT_VERSION)?;
     Some(Table {
         since_ms: from.number()?,
         until_ms: from.number()?,

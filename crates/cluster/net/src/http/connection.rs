@@ -55,7 +55,8 @@ pub struct Options<'a> {
     pub tls: &'a TlsClients,
     /// The advice to give if the TLS handshake fails.
     pub advice: Advice,
-    /// Maximum size of a response header, at least 8 KiB. `None` is hyper's default, about 400 KiB.
+    /// Maximum size of a response header in bytes, at least 8 KiB. `None` uses hyper's default,
+    /// about 400 KiB.
     pub header_bytes_max: Option<usize>,
 }
 
@@ -76,7 +77,7 @@ impl Connection {
         options: Options<'_>,
     ) -> Result<Connection, ConnectError> {
         let DialedConnection { socket, forwarding } = dialer.connect(url, addresses).await?;
-        // Ignore failure: the socket is only slower.
+        // Ignore failure: without `TCP_NODELAY` the connection is only slower.
         let _ = socket.set_nodelay(true);
         if !url.secure {
             return Connection::start(socket, forwarding, options).await;

@@ -46,10 +46,11 @@ pub enum DialError {
     /// The connection timed out.
     #[error("cannot connect: no answer")]
     Timeout,
-    /// The variable that applies to the URL is invalid.
+    /// The proxy environment variable that applies to the URL is invalid.
     #[error(transparent)]
     InvalidProxy(#[from] InvalidProxy),
-    /// The proxy that this variable names has failed.
+    /// Connecting through the proxy failed. Holds the name of the environment variable that
+    /// configured the proxy, and the cause.
     #[error("the proxy in {0} failed: {1}")]
     Proxy(&'static str, Box<DialError>),
     /// The proxy requires other credentials.
@@ -68,7 +69,8 @@ pub enum DialError {
 pub(super) struct DialedConnection {
     /// The connection to the host, or to the proxy if `forwarding` is set.
     pub socket: TcpStream,
-    /// Only for plain HTTP. Must be applied to each request.
+    /// Set if the peer is a proxy that forwards plain HTTP requests. Must be applied to each
+    /// request.
     pub forwarding: Option<Forwarding>,
 }
 
@@ -120,10 +122,13 @@ impl Dialer<'_> {
     ) -> Result<DialedConnection, DialError> {
         if let Some(proxy) = self.proxies.for_url(url)? {
             let failed = |error| DialError::Proxy(proxy.variable, Box::new(error));
-            let at = lookup(&proxy.url, self.resolver).await.map_err(failed)?;
-            // To a proxy on another machine, a loopback address would mean that machine.
-            if !addresses.iter().any(is_loopback) || at.iter().all(is_loopback) {
-                let dialed = self.connect_via_proxy(proxy, &at, url, addresses).await;
+            let proxy_addresses = lookup(&proxy.url, self.resolver).await.map_err(failed)?;
+            // Bypass a remote proxy for loopback targets, because the proxy would connect to its
+            // own machine instead of ours.
+            if !addresses.iter().any(is_loopback) || proxy_addresses.iter().all(is_loopback) {
+                let dialed = self
+                    .connect_via_proxy(proxy, &proxy_addresses, url, addresses)
+                    .await;
                 return dialed.map_err(failed);
             }
         }
@@ -133,11 +138,11 @@ impl Dialer<'_> {
         })
     }
 
-    /// Connects through the proxy, whose own addresses are `at`.
+    /// Connects through the proxy, whose own addresses are `proxy_addresses`.
     async fn connect_via_proxy(
         &self,
         proxy: &Proxy,
-        at: &[IpAddr],
+        proxy_addresses: &[IpAddr],
         url: &Url,
         addresses: &[IpAddr],
     ) -> Result<DialedConnection, DialError> {
@@ -149,11 +154,12 @@ impl Dialer<'_> {
         {
             let authorization = proxy.authorization.clone();
             return Ok(DialedConnection {
-                socket: connect_any(at, proxy.url.port).await?,
+                socket: connect_any(proxy_addresses, proxy.url.port).await?,
                 forwarding: Some(Forwarding { uri, authorization }),
             });
         }
-        // The name is preferred, because proxies often allow only listed names.
+        // Send the proxy the host name if that is permitted, because proxies often allow only
+        // listed names. Otherwise send the checked addresses.
         let targets = if self.proxy_may_resolve && url.address().is_none() {
             vec![format!("{}:{}", url.host, url.port)]
         } else {
@@ -162,7 +168,7 @@ impl Dialer<'_> {
         };
         let mut error = DialError::NoAddress;
         for target in targets {
-            let mut socket = connect_any(at, proxy.url.port).await?;
+            let mut socket = connect_any(proxy_addresses, proxy.url.port).await?;
             error = match timeout(TUNNEL_TIMEOUT, tunnel(&mut socket, proxy, target)).await {
                 Ok(Ok(())) => {
                     let forwarding = None;
@@ -216,7 +222,7 @@ async fn tunnel(socket: &mut TcpStream, proxy: &Proxy, target: String) -> Result
     }
     request.extend_from_slice(b"\r\n");
     socket.write_all(&request).await?;
-    // Byte by byte, because whatever follows the header belongs to the tunnel.
+    // Read one byte at a time, so that no tunnel data after the response header is consumed.
     let mut header: Vec<u8> = Vec::new();
     while !(header.ends_with(b"\n\r\n") || header.ends_with(b"\n\n")) {
         if header.len() == HEADER_BYTES_MAX {

@@ -36,7 +36,7 @@ impl Proxy {
         if !scheme.eq_ignore_ascii_case("http") {
             return Err(invalid("has an unsupported scheme"));
         }
-        // The last `@`, because people often leave the password unescaped.
+        // Split at the last `@`, because passwords often contain an unescaped one.
         let (userinfo, address) = rest.rsplit_once('@').unwrap_or(("", rest));
         let url = Url::parse_allowing_http(&format!("http://{address}"));
         let url = url.ok().filter(|url| url.path == "/");
@@ -139,7 +139,7 @@ impl Proxies {
                 (!value.is_empty()).then_some((name, value))
             })
         };
-        // ALL_PROXY often names a SOCKS proxy that is meant for other programs.
+        // Ignore `ALL_PROXY` if it names a SOCKS proxy, which is usually meant for other programs.
         let all = first(["all_proxy", "ALL_PROXY"]);
         let all = all.filter(|(_, value)| {
             let scheme = value.split_once("://").map_or("", |(scheme, _)| scheme);
@@ -160,7 +160,8 @@ impl Proxies {
         }
     }
 
-    /// Whether a variable, valid or not, names a proxy for this URL.
+    /// Returns true if a proxy environment variable applies to this URL, even if its value is
+    /// invalid.
     pub(crate) fn applies_to(&self, url: &Url) -> bool {
         !matches!(self.for_url(url), Ok(None))
     }

@@ -38,7 +38,7 @@ pub enum InvalidUrl {
 pub struct Url {
     /// Whether the scheme is `https`.
     pub secure: bool,
-    /// A name, or an address without brackets.
+    /// The host name, or an IP address without brackets.
     pub host: String,
     /// The port, given or implied.
     pub port: u16,

@@ -12,7 +12,7 @@ use super::TlsClients;
 /// per server.
 const ENTRIES_MAX: usize = 1_000;
 
-/// The certificates of one Secret, in DER.
+/// The CA certificates from one Kubernetes Secret, in DER.
 type Bundle = Arc<[Vec<u8>]>;
 
 /// The bundle with this name (`namespace/secret`) is declared, but the node does not have it.
@@ -22,15 +22,16 @@ type Bundle = Arc<[Vec<u8>]>;
 )]
 pub struct MissingCa(pub Arc<str>);
 
-/// Keeps one configuration for each set of bundles, so that sessions are resumed only under the
-/// trust that verified them. The key is the content: a changed bundle gets a new configuration.
+/// Caches one TLS client config per set of CA bundles, so that a TLS session is resumed only with
+/// the CAs that verified it. The cache is keyed by content, so a changed bundle gets a new config.
 pub struct ClientCache {
     base: TlsClients,
     by_bundles: Mutex<HashMap<Vec<Bundle>, TlsClients>>,
 }
 
 impl ClientCache {
-    /// Every configuration also trusts what `base` trusts.
+    /// Creates an empty cache. Every config that it returns also trusts the certificates that
+    /// `base` trusts.
     pub fn new(base: TlsClients) -> ClientCache {
         ClientCache {
             base,
@@ -38,7 +39,7 @@ impl ClientCache {
         }
     }
 
-    /// The configuration that trusts these bundles.
+    /// Returns the TLS client configs that trust these CA bundles, creating them if necessary.
     pub fn get(&self, bundles: &[Bundle]) -> TlsClients {
         if bundles.is_empty() {
             return self.base.clone();

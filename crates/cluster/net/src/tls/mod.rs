@@ -50,7 +50,7 @@ pub struct TlsClients {
     pub unverified: Arc<ClientConfig>,
     /// Accepts only trusted certificates for the host's name.
     pub verified: Arc<ClientConfig>,
-    /// The verifier of `verified`.
+    /// The certificate verifier that the `verified` config uses.
     verifier: Arc<Verifier<TrustStores>>,
 }
 
@@ -60,11 +60,14 @@ impl TlsClients {
     /// # Errors
     /// Fails if the file is unreadable or has no usable certificate.
     pub fn new(ca: Option<&Path>) -> Result<TlsClients, CaError> {
-        TlsClients::trusting(ca, Vec::new())
+        TlsClients::with_extra_certificates(ca, Vec::new())
     }
 
     /// Like [`TlsClients::new`], and also trusts the CAs and certificates in `more`.
-    pub fn trusting(ca: Option<&Path>, mut more: Vec<Certificate>) -> Result<TlsClients, CaError> {
+    pub fn with_extra_certificates(
+        ca: Option<&Path>,
+        mut more: Vec<Certificate>,
+    ) -> Result<TlsClients, CaError> {
         more.extend(ca.map(read_certificates).transpose()?.unwrap_or_default());
         let provider = Arc::new(aws_lc_rs::default_provider());
         let algorithms = provider.signature_verification_algorithms;
@@ -114,12 +117,14 @@ impl TlsClients {
         });
         let mut config = ClientConfig::clone(&self.verified);
         config.dangerous().set_certificate_verifier(verifier);
-        // A resumed session presents no certificate.
+        // Disable resumption, because a resumed session presents no certificate to check against
+        // the TLSA records.
         config.resumption = Resumption::disabled();
         Arc::new(config)
     }
 
-    /// Whether `verified` would accept this chain now. The server's own certificate comes first.
+    /// Returns true if the certificate-verifying config would accept `chain` for `name` now. The
+    /// server's own certificate comes first in `chain`.
     pub fn trusts(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> bool {
         chain.split_first().is_some_and(|(own, others)| {
             self.verifier

@@ -55,12 +55,13 @@ impl CertificateRejection {
         }
     }
 
-    /// The cause, followed by what the administrator of a declared host can do.
+    /// Returns the reason for the rejection, followed by advice for a configured host whose
+    /// verification may be turned off.
     pub fn with_advice(&self) -> String {
         self.describe(Advice::DeclaredHost)
     }
 
-    /// The cause, followed by the advice that applies to this kind of server.
+    /// Returns the reason for the rejection, followed by the remedy that `advice` selects.
     pub(super) fn describe(&self, advice: Advice) -> String {
         let trust_store = match advice {
             Advice::Omit => return self.to_string(),

@@ -7,7 +7,7 @@ use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 
 /// Mozilla's roots, for images that have no trust store.
-pub(super) static BUILT_IN: LazyLock<Store> = LazyLock::new(|| Store {
+pub(super) static BUILT_IN_STORE: LazyLock<TrustStore> = LazyLock::new(|| TrustStore {
     roots: RootCertStore {
         roots: webpki_roots::TLS_SERVER_ROOTS.to_vec(),
     },
@@ -16,12 +16,12 @@ pub(super) static BUILT_IN: LazyLock<Store> = LazyLock::new(|| Store {
 
 /// The system's trust store, or what `SSL_CERT_FILE` and `SSL_CERT_DIR` name. Reading it blocks, so
 /// that happens once, at the first certificate that no other store accepts.
-pub(super) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
+pub(super) static SYSTEM_STORE: LazyLock<TrustStore> = LazyLock::new(|| {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
         tracing::warn!(%error, "cannot read part of the system's trust store");
     }
-    Store::new(
+    TrustStore::new(
         found
             .certs
             .iter()
@@ -30,15 +30,15 @@ pub(super) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
 });
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct TrustStore {
     /// The CAs among the certificates.
     pub(super) roots: RootCertStore,
     /// Every certificate, in DER. A server may present one of them as its own.
     pinned: Vec<Vec<u8>>,
 }
 
-impl Store {
-    pub(super) fn new(certificates: impl IntoIterator<Item = Certificate>) -> Store {
+impl TrustStore {
+    pub(super) fn new(certificates: impl IntoIterator<Item = Certificate>) -> TrustStore {
         let (mut roots, mut pinned) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
             if certificate.is_ca {
@@ -47,7 +47,7 @@ impl Store {
             }
             pinned.push(certificate.der);
         }
-        Store { roots, pinned }
+        TrustStore { roots, pinned }
     }
 
     pub(super) fn pins(&self, der: &[u8]) -> bool {

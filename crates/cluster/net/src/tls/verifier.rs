@@ -13,7 +13,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, Signatu
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tls_policy::dane::Dane;
 
-use super::store::{BUILT_IN, SYSTEM, Store};
+use super::store::{BUILT_IN_STORE, SYSTEM_STORE, TrustStore};
 use super::{CertificateRejection, signature};
 
 /// Decides whether a server's certificate is acceptable.
@@ -86,14 +86,14 @@ impl CertificateCheck for Arc<Dane> {
 /// Accepts certificates for the host's name that are pinned or issued by a trusted CA.
 #[derive(Debug)]
 pub(super) struct TrustStores {
-    configured: Vec<Arc<Store>>,
+    configured: Vec<Arc<TrustStore>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl TrustStores {
     pub(super) fn new(trusted: Vec<Certificate>, algorithms: WebPkiSupportedAlgorithms) -> Self {
         TrustStores {
-            configured: vec![Arc::new(Store::new(trusted))],
+            configured: vec![Arc::new(TrustStore::new(trusted))],
             algorithms,
         }
     }
@@ -105,15 +105,18 @@ impl TrustStores {
         extended
     }
 
-    /// The system's store comes last, and is loaded only when the iteration reaches it.
-    fn stores(&self) -> impl Iterator<Item = &Store> {
+    /// Iterates over the configured, built-in and system trust stores. The system store comes last
+    /// and is loaded only if the iteration reaches it.
+    fn stores(&self) -> impl Iterator<Item = &TrustStore> {
         let configured = self.configured.iter().map(|store| &**store);
-        configured.chain([&*BUILT_IN]).chain(once_with(|| &*SYSTEM))
+        configured
+            .chain([&*BUILT_IN_STORE])
+            .chain(once_with(|| &*SYSTEM_STORE))
     }
 
     fn verify_chain(
         &self,
-        store: &Store,
+        store: &TrustStore,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
@@ -144,7 +147,8 @@ impl CertificateCheck for TrustStores {
         for store in self.stores() {
             match self.verify_chain(store, end_entity, intermediates, name, now) {
                 Ok(()) => return Ok(()),
-                // A store that knows the issuer gives the better reason.
+                // Ignore an unknown issuer here: a store that knows the issuer gives a more useful
+                // error.
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                 Err(error) => cause = cause.or(Some(error)),
             }
@@ -174,7 +178,8 @@ impl CertificateCheck for TrustStores {
     }
 }
 
-/// A certificate without a subjectAltName, as all of version 1 are, is matched by its common name.
+/// Checks the certificate's validity period and host name. A certificate without a subjectAltName,
+/// such as any X.509 version 1 certificate, is matched by its common name.
 fn check_dates_and_name(
     certificate: &Certificate,
     name: &ServerName<'_>,
@@ -220,8 +225,9 @@ fn name_matches(name: &str, host: &str) -> bool {
     }
 }
 
-/// For opportunistic TLS (RFC 7435). Handshake signatures are not checked either: they prove
-/// nothing when any certificate will do, and old servers sign in ways that rustls cannot verify.
+/// A verifier that accepts any certificate, for opportunistic TLS (RFC 7435). Handshake signatures
+/// are not checked either: they prove nothing without a trusted certificate, and old servers sign
+/// in ways that rustls cannot verify.
 #[derive(Debug)]
 pub(super) struct AnyCertificate(pub(super) WebPkiSupportedAlgorithms);
 

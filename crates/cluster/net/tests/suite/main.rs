@@ -15,7 +15,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
 /// An X.509 version 1 certificate for `old.test`, valid for a century, and its key.
-const VERSION_1: &str = "\
+const X509_V1_PEM: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBIjCByQIUDRX1DvyYtEG5PbGp5Pu7q8pEtLUwCgYIKoZIzj0EAwIwEzERMA8G
 A1UEAwwIb2xkLnRlc3QwIBcNMjAwMTAxMDAwMDAwWhgPMjEyNjEyMDMwOTQ0MzRa
@@ -41,12 +41,12 @@ fn server(
     let key = PrivateKeyDer::try_from(key.to_vec()).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
     let chain = vec![CertificateDer::from(certificate.to_vec())];
-    let shown = SingleCertAndKey::from(CertifiedKey::new(chain, key));
+    let certificate_resolver = SingleCertAndKey::from(CertifiedKey::new(chain, key));
     let config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(shown));
+        .with_cert_resolver(Arc::new(certificate_resolver));
     Arc::new(config)
 }
 
@@ -72,7 +72,7 @@ fn handshake(
     let mut client =
         Connection::from(ClientConnection::new(clients.verified.clone(), name).unwrap());
     let mut server = Connection::from(ServerConnection::new(server.clone()).unwrap());
-    // Two round trips also bring the session tickets.
+    // Two round trips complete the handshake and deliver the session tickets.
     for _ in 0..2 {
         transfer(&mut client, &mut server)?;
         transfer(&mut server, &mut client)?;
@@ -97,13 +97,13 @@ fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn a_pinned_version_1_certificate_needs_its_name_and_its_key() {
-    let pinned = keys::certificates(VERSION_1.as_bytes()).unwrap();
+fn pinned_x509_v1_certificate_requires_matching_name_and_key() {
+    let pinned = keys::certificates(X509_V1_PEM.as_bytes()).unwrap();
     let der = pinned[0].der.clone();
-    let key = keys::private_key(VERSION_1.as_bytes()).unwrap();
+    let key = keys::private_key(X509_V1_PEM.as_bytes()).unwrap();
     let other_key = KeyPair::generate().unwrap().serialize_der();
     for version in [&TLS12, &TLS13] {
-        let clients = || TlsClients::trusting(None, pinned.clone()).unwrap();
+        let clients = || TlsClients::with_extra_certificates(None, pinned.clone()).unwrap();
         let genuine = server(&der, key.pkcs8(), version);
         handshake(&clients(), &genuine, "old.test").unwrap();
 
@@ -153,7 +153,8 @@ fn a_session_is_resumed_only_under_the_bundles_that_verified_it() {
     }
 }
 
-/// The variable is read once per process, so the test runs itself again with the variable set.
+/// `SSL_CERT_FILE` is read once per process, so the test runs itself again in a child process with
+/// that variable set.
 #[test]
 fn the_cas_of_ssl_cert_file_are_trusted() {
     const SERVER_CERTIFICATE: &str = "TEST_SERVER_CERTIFICATE";

@@ -1,4 +1,4 @@
-//! Describes, for operators, which limit is delaying a site's mail.
+//! Describes, for operators, which limit is delaying a delivery node's mail to a next hop.
 
 use std::time::{Duration, Instant};
 
@@ -6,15 +6,16 @@ use proto::v1;
 use v1::ConstraintKind as Kind;
 
 use super::site::Site;
-use crate::key::{LimitState, LimitStates};
+use crate::limit::{LimitState, LimitStates};
 use crate::{format_rate, hourly_rate, millis};
 
-/// A limit that delayed mail this recently still counts as binding, because it clears briefly for
-/// each message.
-const RECENT: Duration = Duration::from_secs(1);
+/// A limit that delayed mail within this time is still reported as the bottleneck, because a
+/// saturated limit clears briefly for each message.
+const RECENTLY_BLOCKED_WINDOW: Duration = Duration::from_secs(1);
 
-/// Returns the limit that is delaying the site's mail, if any. `hold_off_left` is the remaining
-/// hold-off time of a new allocator.
+/// Returns the limit that is delaying mail for `site` (one next hop on one delivery node), if any.
+/// `hold_off_left` is how much longer a new allocator must wait for its predecessor's grants to
+/// expire.
 pub(super) fn binding_constraint(
     site: &Site,
     keys: &LimitStates,
@@ -22,7 +23,7 @@ pub(super) fn binding_constraint(
     now: Instant,
 ) -> Option<v1::Constraint> {
     let waiting = site.demand.flows.iter().filter(|flow| flow.waiting > 0);
-    let names = waiting.flat_map(|flow| site.keys_of(flow));
+    let names = waiting.flat_map(|flow| site.limit_keys_for(flow));
     let keys: Vec<&LimitState> = names.filter_map(|name| keys.get(name)).collect();
     if !keys.is_empty() && !hold_off_left.is_zero() {
         return Some(v1::Constraint {
@@ -32,9 +33,10 @@ pub(super) fn binding_constraint(
             ..Default::default()
         });
     }
-    let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + RECENT);
+    let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + RECENTLY_BLOCKED_WINDOW);
     let by_rate = keys.iter().filter(|key| hourly_rate(&key.limit).is_some());
-    let by_rate = by_rate.filter(|key| is_recent(key.rate_blocked_at) || key.due(now) != Some(now));
+    let by_rate = by_rate
+        .filter(|key| is_recent(key.rate_blocked_at) || key.next_message_at(now) != Some(now));
     if let Some(key) = by_rate.max_by_key(|key| key.interval()) {
         let per_hour = hourly_rate(&key.limit).unwrap_or_default();
         return Some(v1::Constraint {
@@ -43,7 +45,7 @@ pub(super) fn binding_constraint(
         });
     }
     let key = keys.iter().find(|key| is_recent(key.slots_blocked_at))?;
-    let amount = match key.slots() {
+    let amount = match key.connection_slots() {
         1 => "1 connection".to_owned(),
         slots => format!("{slots} connections"),
     };

@@ -1,5 +1,5 @@
-//! Grants message permits, deciding which message starts next across all nodes: by tenant weight,
-//! then priority, then age.
+//! Grants message permits (permission to start one message under the rate limits). Picks the next
+//! message across all nodes by tenant weight, then priority, then age.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -10,73 +10,84 @@ use proto::v1;
 
 use super::site::Site;
 use crate::fair::AGING_INTERVAL;
-use crate::key::LimitStates;
-use crate::turns::FairScheduler;
+use crate::limit::LimitStates;
+use crate::scheduler::FairScheduler;
 
-/// Permit scheduling state that is not tied to a single limit.
+/// State for scheduling message permits fairly that is not tied to a single limit.
 #[derive(Debug, Default)]
 pub(super) struct PermitScheduler {
     /// Fair scheduling between tenants waiting on different limits.
-    turns: FairScheduler,
+    fair_scheduler: FairScheduler,
     granted: u32,
 }
 
-/// One tenant's flows waiting on one limit, best first. Each flow is a site index and an index into
-/// that site's flows.
+/// One tenant's flows (its waiting mail for one next hop on one node) that are waiting on one
+/// limit, highest rank first. Each entry is a site index and an index into that site's flows.
 struct TenantQueue {
     key: Option<Arc<str>>,
     tenant: String,
     flows: VecDeque<(usize, usize)>,
-    /// The tenant's virtual-time lead over the other queues on this limit, and its lead across all
-    /// limits.
+    /// How far the tenant is ahead of its fair share, in virtual time: first on this limit, then
+    /// across all limits. The queue with the lowest lead goes next.
     lead: (u64, u64),
 }
 
-/// Grants all permits that are due. Returns when the next one is due, if that depends only on time.
+/// Grants all message permits that the rate limits allow now. Returns when the next permit is due,
+/// if that depends only on time.
 pub(super) fn allocate(
     sites: &mut [&mut Site],
     keys: &mut LimitStates,
     order: &mut PermitScheduler,
     now: Instant,
 ) -> Option<Instant> {
-    let mut lines = lines(sites, keys, order);
+    let mut lines = tenant_queues(sites, keys, order);
     let mut next: Option<Instant> = None;
     // Limits that have capacity now but are reserved for a higher-ranked message whose other limits
     // are due shortly.
     let mut reserved: HashSet<String> = HashSet::new();
     while !lines.is_empty() {
         update_leads(&mut lines, keys, order);
-        lines.sort_by_key(|line| Reverse(line.lead));
-        // A grant never makes another flow due, so flows that are not due are dropped from this
-        // run.
-        while let Some(line) = lines.last_mut() {
-            let Some((at, place)) = line.flows.pop_front() else {
+        lines.sort_by_key(|queue| Reverse(queue.lead));
+        // Serve the queue with the lowest lead. Granting a permit never unblocks other mail, so
+        // entries that cannot send now are dropped for the rest of this run.
+        while let Some(queue) = lines.last_mut() {
+            let Some((at, flow_index)) = queue.flows.pop_front() else {
                 lines.pop();
                 continue;
             };
-            let (site, flow) = (&*sites[at], &sites[at].demand.flows[place]);
-            if !needs_permit(site, flow) || site.keys_of(flow).any(|name| reserved.contains(name)) {
+            let (site, flow) = (&*sites[at], &sites[at].demand.flows[flow_index]);
+            if !needs_permit(site, flow)
+                || site
+                    .limit_keys_for(flow)
+                    .any(|name| reserved.contains(name))
+            {
                 continue;
             }
-            let Some(due) = due(site, flow, keys, now) else {
+            let Some(due) = permit_due_at(site, flow, keys, now) else {
                 continue;
             };
             if due > now {
                 next = Some(next.map_or(due, |next| next.min(due)));
                 let should_reserve = |name: &&str| {
                     let key = keys.get(*name);
-                    key.is_some_and(|key| key.due(now) == Some(now) && due <= now + key.interval())
+                    key.is_some_and(|key| {
+                        key.next_message_at(now) == Some(now) && due <= now + key.interval()
+                    })
                 };
-                reserved.extend(site.keys_of(flow).filter(should_reserve).map(str::to_owned));
+                reserved.extend(
+                    site.limit_keys_for(flow)
+                        .filter(should_reserve)
+                        .map(str::to_owned),
+                );
                 continue;
             }
-            if let Some(key) = line.key.as_ref().and_then(|name| keys.get_mut(name)) {
-                key.turns.charge(&flow.tenant, flow.weight);
+            if let Some(key) = queue.key.as_ref().and_then(|name| keys.get_mut(name)) {
+                key.scheduler.charge(&flow.tenant, flow.weight);
             }
-            order.turns.charge(&flow.tenant, flow.weight);
+            order.fair_scheduler.charge(&flow.tenant, flow.weight);
             order.granted = order.granted.wrapping_add(1);
-            grant(sites[at], place, keys, now);
-            line.flows.push_back((at, place));
+            grant_permit(sites[at], flow_index, keys, now);
+            queue.flows.push_back((at, flow_index));
             break;
         }
     }
@@ -84,30 +95,35 @@ pub(super) fn allocate(
 }
 
 fn needs_permit(site: &Site, flow: &v1::FlowDemand) -> bool {
-    flow.metered && flow.waiting > site.outstanding_of(flow) && site.free_connections() > 0
+    flow.metered && flow.waiting > site.outstanding_permits_for(flow) && site.free_connections() > 0
 }
 
-fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Vec<TenantQueue> {
+fn tenant_queues(
+    sites: &[&mut Site],
+    keys: &LimitStates,
+    order: &PermitScheduler,
+) -> Vec<TenantQueue> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
     let is_by_age = order.granted % AGING_INTERVAL == AGING_INTERVAL - 1;
     for (at, site) in sites.iter().enumerate().filter(|(_, site)| site.is_live) {
         let flows = site.demand.flows.iter().enumerate();
-        for (place, flow) in flows.filter(|(_, flow)| needs_permit(site, flow)) {
+        for (flow_index, flow) in flows.filter(|(_, flow)| needs_permit(site, flow)) {
             // Tenants are scheduled fairly on the limit with the lowest rate.
             let interval = |name: &&Arc<str>| keys.get(*name).map(|key| key.interval());
-            let key = site.keys.iter().max_by_key(interval);
+            let key = site.limit_keys.iter().max_by_key(interval);
             let priority = if is_by_age { 0 } else { flow.priority };
-            // A site whose slot is being reclaimed goes first, so it can send one message before
-            // closing.
-            let rank = (Reverse(priority), site.granted > 0, flow.arrived_ms);
+            // A site whose last connection slot is being reclaimed goes first, so that it can send
+            // one message before the connection closes.
+            let rank = (Reverse(priority), site.granted_slots > 0, flow.arrived_ms);
             all.entry((key, &flow.tenant))
                 .or_default()
-                .push((rank, (at, place)));
+                .push((rank, (at, flow_index)));
         }
     }
     let mut all: Vec<_> = all.into_iter().collect();
     all.iter_mut().for_each(|(_, flows)| flows.sort());
-    // Among queues with equal leads, the last one goes first.
+    // Sort the best-ranked queue last, because among queues that are equally far ahead of their
+    // fair share, the last one is served first.
     all.sort_by_key(|(_, flows)| Reverse(flows[0].0));
     let lines = all.into_iter().map(|((key, tenant), flows)| TenantQueue {
         key: key.cloned(),
@@ -118,25 +134,25 @@ fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Ve
     lines.collect()
 }
 
-/// Computes each queue's lead relative to the lowest lead on the same limit. Raw leads on different
-/// limits are not comparable.
+/// Computes how far each tenant queue is ahead of its fair share, relative to the least-served
+/// queue on the same limit. Raw values on different limits are not comparable.
 fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitScheduler) {
     let mut lowest: HashMap<Option<Arc<str>>, u64> = HashMap::new();
-    for line in lines.iter_mut() {
-        let key = line.key.as_ref().and_then(|name| keys.get(name));
-        let lead = key.map_or(0, |key| key.turns.lead(&line.tenant));
-        line.lead = (lead, order.turns.lead(&line.tenant));
-        let lowest = lowest.entry(line.key.clone()).or_insert(lead);
+    for queue in lines.iter_mut() {
+        let key = queue.key.as_ref().and_then(|name| keys.get(name));
+        let lead = key.map_or(0, |key| key.scheduler.lead(&queue.tenant));
+        queue.lead = (lead, order.fair_scheduler.lead(&queue.tenant));
+        let lowest = lowest.entry(queue.key.clone()).or_insert(lead);
         *lowest = lead.min(*lowest);
     }
-    for line in lines {
-        line.lead.0 -= lowest[&line.key];
+    for queue in lines {
+        queue.lead.0 -= lowest[&queue.key];
     }
 }
 
-/// Returns when all limits allow the flow's next message, or `None` if that must wait for a node's
-/// report.
-fn due(
+/// Returns when all limits allow the next message of `flow` (one tenant's mail for one next hop on
+/// one node), or `None` if that depends on a future report from a node.
+fn permit_due_at(
     site: &Site,
     flow: &v1::FlowDemand,
     keys: &mut LimitStates,
@@ -144,17 +160,17 @@ fn due(
 ) -> Option<Instant> {
     if let Some(key) = flow.limit.as_ref().and_then(|own| keys.get_mut(&*own.key)) {
         let most = key.limit.connections;
-        if most > 0 && key.load.outstanding + key.load.running >= most {
+        if most > 0 && key.load.outstanding_permits + key.load.running >= most {
             key.slots_blocked_at = Some(now);
             return None;
         }
     }
     let mut latest = Some(now);
-    for name in site.keys_of(flow) {
+    for name in site.limit_keys_for(flow) {
         let Some(key) = keys.get_mut(name) else {
             continue;
         };
-        let due = key.due(now);
+        let due = key.next_message_at(now);
         if due != Some(now) {
             key.rate_blocked_at = Some(now);
         }
@@ -163,18 +179,18 @@ fn due(
     latest
 }
 
-fn grant(site: &mut Site, place: usize, keys: &mut LimitStates, now: Instant) {
-    let flow = &site.demand.flows[place];
-    for name in site.keys_of(flow) {
+fn grant_permit(site: &mut Site, flow_index: usize, keys: &mut LimitStates, now: Instant) {
+    let flow = &site.demand.flows[flow_index];
+    for name in site.limit_keys_for(flow) {
         if let Some(key) = keys.get_mut(name) {
             let interval = key.interval();
             key.meter.record_grant(interval, now);
-            key.load.outstanding += 1;
+            key.load.outstanding_permits += 1;
         }
     }
     let tenant = flow.tenant.clone();
-    site.is_served = true;
-    *site.outstanding.entry(tenant.clone()).or_default() += 1;
+    site.has_received_permit = true;
+    *site.outstanding_permits.entry(tenant.clone()).or_default() += 1;
     match site
         .unsent_permits
         .iter_mut()

@@ -15,10 +15,10 @@ fn rate(key: &str, per_second: u32) -> v1::SharedLimit {
     }
 }
 
-/// Returns the permits each site gets in 20 seconds. Each site is given as its limits, one tenant
-/// and that tenant's limit.
+/// Returns the number of message permits that each site (one next hop on a node) gets in 20
+/// seconds. Each site is given as its limits, one tenant and that tenant's limit.
 #[expect(clippy::disallowed_methods, reason = "an Instant has no other origin")]
-fn permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> Vec<u32> {
+fn count_permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> Vec<u32> {
     let start = Instant::now();
     let mut allocator = Allocator::new(false, start);
     let (mut all, mut used) = (vec![0; sites.len()], BTreeMap::new());
@@ -62,7 +62,7 @@ fn permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> V
 #[test]
 fn mail_under_two_saturated_limits_is_not_starved() {
     let (gmail, shop) = (rate("provider gmail", 10), rate("tenant shop", 10));
-    let got = permits(&[
+    let got = count_permits(&[
         (vec![gmail.clone()], "news", None),
         (vec![], "shop", Some(shop.clone())),
         (vec![gmail], "shop", Some(shop)),
@@ -75,7 +75,7 @@ fn mail_under_two_saturated_limits_is_not_starved() {
 fn multi_provider_campaign_shares_the_pool_fairly() {
     let pool = rate("pool out", 20);
     let at = |provider: &str| (vec![rate(provider, 10), pool.clone()], "news", None);
-    let got = permits(&[
+    let got = count_permits(&[
         at("a"),
         at("b"),
         at("c"),

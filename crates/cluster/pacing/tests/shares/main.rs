@@ -1,5 +1,5 @@
-//! Simulates the allocator and the nodes' shares with delays, crashes and leader changes, and
-//! checks what the provider observes.
+//! Simulates the rate-limit allocator and delivery nodes with delays, crashes and leader changes,
+//! and checks that the provider never sees a limit exceeded.
 
 mod crossed;
 mod node;
@@ -12,8 +12,8 @@ fn limits_hold_under_delays_and_crashes() {
     for seed in 0..40 {
         let connections = [1, 2, 5][seed as usize % 3];
         let mut world = Simulation::new(seed, 6, limit(connections, 10), Provider::default());
-        world.delay_max = [2, 30, 400][seed as usize / 3 % 3];
-        world.campaign("campaign", 100_000);
+        world.delay_max_ms = [2, 30, 400][seed as usize / 3 % 3];
+        world.enqueue_on_all_nodes("campaign", 100_000);
         for _ in 0..12 {
             world.run(seconds(7));
             world.inject_fault();
@@ -37,7 +37,7 @@ fn limits_hold_under_delays_and_crashes() {
 fn limit_is_fully_used_and_single_slot_rotates() {
     for connections in [1, 5] {
         let mut world = Simulation::new(1, 6, limit(connections, 10), Provider::default());
-        world.campaign("campaign", 100_000);
+        world.enqueue_on_all_nodes("campaign", 100_000);
         world.run(seconds(60));
         let messages = &world.provider.messages;
         assert!(messages.len() >= 580, "{}", messages.len());
@@ -50,7 +50,7 @@ fn an_hourly_limit_holds_across_a_change_of_leader() {
     let mut hourly = limit(0, 0);
     hourly.per_hour = 360;
     let mut world = Simulation::new(1, 2, hourly, Provider::default());
-    world.campaign("campaign", 1_000);
+    world.enqueue_on_all_nodes("campaign", 1_000);
     for _ in 0..8 {
         world.run(seconds(41));
         world.replace_leader();
@@ -64,7 +64,7 @@ fn an_hourly_limit_holds_across_a_change_of_leader() {
 fn single_message_overtakes_campaign_on_any_node() {
     for connections in [1, 5] {
         let mut world = Simulation::new(2, 6, limit(connections, 10), Provider::default());
-        world.campaign("campaign", 100_000);
+        world.enqueue_on_all_nodes("campaign", 100_000);
         world.run(seconds(3));
         for n in 0..30 {
             let came = world.now;
@@ -98,7 +98,7 @@ fn tenants_on_different_nodes_share_a_rate_by_their_weights() {
 #[test]
 fn undeclared_rate_is_learned_with_few_rejections() {
     let mut world = Simulation::new(4, 3, limit(100, 0), Provider::with_bucket(100.0, 5.0));
-    world.campaign("campaign", 100_000);
+    world.enqueue_on_all_nodes("campaign", 100_000);
     world.run(seconds(600));
     let (taken, refused) = (world.provider.messages.len(), world.provider.refusals);
     assert!(taken >= 2_700 && refused * 30 < taken, "{taken}, {refused}");
@@ -107,7 +107,7 @@ fn undeclared_rate_is_learned_with_few_rejections() {
 #[test]
 fn long_rejection_backs_off_without_thundering_herd() {
     let mut world = Simulation::new(5, 6, limit(100, 0), Provider::with_bucket(0.0, 0.0));
-    world.campaign("campaign", 10_000);
+    world.enqueue_on_all_nodes("campaign", 10_000);
     world.step = std::time::Duration::from_millis(20);
     world.run(seconds(3600));
     assert!(world.provider.refusals <= 20, "{}", world.provider.refusals);
@@ -123,7 +123,7 @@ fn long_rejection_backs_off_without_thundering_herd() {
 #[test]
 fn unconfirmed_leader_lets_shares_expire() {
     let mut world = Simulation::new(6, 3, limit(5, 10), Provider::default());
-    world.campaign("campaign", 100_000);
+    world.enqueue_on_all_nodes("campaign", 100_000);
     world.run(seconds(5));
     world.is_confirmed = false;
     world.run(pacing::SHARE_LIFETIME + seconds(1));

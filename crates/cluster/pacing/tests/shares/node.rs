@@ -8,14 +8,14 @@ use proto::v1;
 
 use crate::world::Provider;
 
-const DIALING: Duration = Duration::from_millis(8);
-const CLOSING: Duration = Duration::from_millis(3);
-const HEARTBEAT: Duration = Duration::from_millis(250);
-const WINDOW: u32 = 20;
+const CONNECT_LATENCY: Duration = Duration::from_millis(8);
+const CLOSE_LATENCY: Duration = Duration::from_millis(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECTIONS_WANTED_MAX: u32 = 20;
 
 enum Connection {
     Dialing(Instant),
-    /// The flag is true until the connection has carried a message.
+    /// The connection is open and idle. The flag is true until it has carried a message.
     Idle(bool),
     /// The host receives the message at the given time.
     Sending(Instant, String, Option<Permit>),
@@ -83,7 +83,7 @@ impl Node {
 
     /// Advances all connections. `latency` is the delay until the host receives a message started
     /// now.
-    pub fn work(
+    pub fn step(
         &mut self,
         id: usize,
         limit: &v1::SharedLimit,
@@ -99,11 +99,11 @@ impl Node {
             let next = match connection {
                 Connection::Dialing(at) if now >= at => Connection::Idle(true),
                 Connection::Idle(is_new)
-                    if kept > self.share.keep_limit(now)
+                    if kept > self.share.max_kept_connections(now)
                         && !(is_new && is_open && self.waiting() > 0) =>
                 {
                     kept -= 1;
-                    Connection::Closing(now + CLOSING)
+                    Connection::Closing(now + CLOSE_LATENCY)
                 }
                 Connection::Idle(is_new) if is_open => {
                     let share = &self.share;
@@ -128,7 +128,7 @@ impl Node {
                         self.share.mark_used(&permit, now);
                         self.share.mark_ended(permit, now);
                     }
-                    self.handle_reply(provider.offer(id, &tenant, now), &tenant, now)
+                    self.handle_reply(provider.try_accept(id, &tenant, now), &tenant, now)
                 }
                 Connection::Closing(at) if now >= at => {
                     provider.connections -= 1;
@@ -141,19 +141,20 @@ impl Node {
         let is_paused = self.paused_until.is_some_and(|until| now < until);
         let spare = self.count(|one| matches!(one, Connection::Dialing(_) | Connection::Idle(_)));
         let open = self.connections.len() as u32;
-        if !is_paused && self.waiting() > spare && open < self.share.open_limit(now) {
+        if !is_paused && self.waiting() > spare && open < self.share.max_open_connections(now) {
             provider.connect();
-            self.connections.push(Connection::Dialing(now + DIALING));
+            self.connections
+                .push(Connection::Dialing(now + CONNECT_LATENCY));
         }
     }
 
-    fn handle_reply(&mut self, is_taken: bool, tenant: &str, now: Instant) -> Connection {
+    fn handle_reply(&mut self, is_accepted: bool, tenant: &str, now: Instant) -> Connection {
         while self
             .accepted_at
             .pop_front_if(|at| now >= *at + pacing::RATE_WINDOW)
             .is_some()
         {}
-        if is_taken {
+        if is_accepted {
             self.accepted += 1;
             self.accepted_at.push_back(now);
             return Connection::Idle(false);
@@ -167,7 +168,7 @@ impl Node {
             accepted: self.accepted_at.len() as u32,
             ..Default::default()
         });
-        Connection::Closing(now + CLOSING)
+        Connection::Closing(now + CLOSE_LATENCY)
     }
 
     /// Returns the next report if anything changed or a heartbeat is due.
@@ -190,7 +191,7 @@ impl Node {
             slow_start: limit.connections > 0,
             limits: vec![limit.clone()],
             open: self.connections.len() as u32,
-            wanted: WINDOW.min(busy + self.waiting()),
+            wanted: CONNECTIONS_WANTED_MAX.min(busy + self.waiting()),
             idle: idle + self.share.in_flight(),
             standing: idle + busy,
             accepted: std::mem::take(&mut self.accepted),
@@ -201,7 +202,10 @@ impl Node {
             .iter()
             .any(|flow| flow.used + flow.returned > 0)
             || !self.signals.is_empty();
-        let is_due = self.sent.last().is_none_or(|at| now >= *at + HEARTBEAT);
+        let is_due = self
+            .sent
+            .last()
+            .is_none_or(|at| now >= *at + HEARTBEAT_INTERVAL);
         if !has_news && !is_due && self.last.as_ref() == Some(&demand) {
             return None;
         }

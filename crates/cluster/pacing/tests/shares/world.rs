@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use pacing::{Allocator, CONFIRMED_FOR};
+use pacing::{Allocator, LEADER_CONFIRMATION_TTL};
 use proto::v1;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -53,7 +53,7 @@ impl Provider {
         self.peak_connections = self.peak_connections.max(self.connections);
     }
 
-    pub fn offer(&mut self, node: usize, tenant: &str, at: Instant) -> bool {
+    pub fn try_accept(&mut self, node: usize, tenant: &str, at: Instant) -> bool {
         if let Some((size, per_second, tokens)) = &mut self.bucket {
             let since = at - self.filled.replace(at).unwrap_or(at);
             *tokens = size.min(*tokens + since.as_secs_f64() * *per_second);
@@ -81,19 +81,19 @@ impl Provider {
 #[derive(Default)]
 struct Stream {
     id: u64,
-    /// Index of its allocator.
+    /// Index in `Simulation::leaders` of the allocator that the stream is connected to.
     leader: usize,
     reports: VecDeque<(Instant, v1::ShareReport)>,
     answers: VecDeque<(Instant, v1::ShareAnswer)>,
     /// The network drops all messages until this time, after which the node reconnects.
-    cut_until: Option<Instant>,
+    partitioned_until: Option<Instant>,
 }
 
 pub struct Simulation {
     pub now: Instant,
     pub step: Duration,
     /// Maximum network delay, and maximum message latency to the host, in ms.
-    pub delay_max: u64,
+    pub delay_max_ms: u64,
     pub is_confirmed: bool,
     pub nodes: Vec<Node>,
     pub provider: Provider,
@@ -113,7 +113,7 @@ impl Simulation {
         let mut world = Simulation {
             now,
             step: Duration::from_millis(2),
-            delay_max: 1,
+            delay_max_ms: 1,
             is_confirmed: true,
             nodes: (0..nodes).map(|_| Node::default()).collect(),
             provider,
@@ -127,7 +127,7 @@ impl Simulation {
         world
     }
 
-    pub fn campaign(&mut self, tenant: &str, messages: u32) {
+    pub fn enqueue_on_all_nodes(&mut self, tenant: &str, messages: u32) {
         (self.nodes.iter_mut()).for_each(|node| node.add(tenant, 1, messages));
     }
 
@@ -147,7 +147,7 @@ impl Simulation {
     /// stay with it until it closes their streams.
     pub fn replace_leader(&mut self) {
         let (_, _, confirmed_until) = self.leaders.last_mut().expect("one leads");
-        *confirmed_until = Some(self.now + CONFIRMED_FOR);
+        *confirmed_until = Some(self.now + LEADER_CONFIRMATION_TTL);
         let allocator = Allocator::new(true, self.now);
         self.leaders.push((allocator, None, None));
         for node in 0..self.nodes.len() {
@@ -163,7 +163,8 @@ impl Simulation {
             0 => self.replace_leader(),
             1 => self.reconnect(node),
             2 => {
-                self.streams[node].cut_until = Some(self.now + seconds(self.rng.random_range(1..9)))
+                self.streams[node].partitioned_until =
+                    Some(self.now + seconds(self.rng.random_range(1..9)))
             }
             _ => {
                 self.nodes[node].restart(&mut self.provider);
@@ -173,7 +174,7 @@ impl Simulation {
     }
 
     fn delay(&mut self) -> Duration {
-        Duration::from_millis(self.rng.random_range(0..=self.delay_max))
+        Duration::from_millis(self.rng.random_range(0..=self.delay_max_ms))
     }
 
     pub fn run(&mut self, time: Duration) {
@@ -192,17 +193,17 @@ impl Simulation {
             .2
             .is_some_and(|until| now >= until + seconds(4));
         if stream
-            .cut_until
+            .partitioned_until
             .map_or(has_stepped_down, |until| now >= until)
         {
             self.reconnect(id);
         }
         let (node, stream) = (&mut self.nodes[id], &mut self.streams[id]);
-        let is_cut = stream.cut_until.is_some();
+        let is_cut = stream.partitioned_until.is_some();
         while let Some((_, answer)) = stream.answers.pop_front_if(|(at, _)| now >= *at && !is_cut) {
             node.apply_answer(answer, now);
         }
-        node.work(id, &self.limit, latency, &mut self.provider, now);
+        node.step(id, &self.limit, latency, &mut self.provider, now);
         if let Some(report) = node.report(&self.limit, now).filter(|_| !is_cut) {
             stream.reports.push_back((now + delay, report));
         }
@@ -225,7 +226,7 @@ impl Simulation {
             self.is_confirmed && confirmed_until.is_none_or(|until| now < until),
             now,
         );
-        *wake = out.wake;
+        *wake = out.next_run_at;
         for (id, answer) in out.answers {
             let stream = self.streams.iter_mut().find(|stream| stream.id == id);
             stream
@@ -236,9 +237,9 @@ impl Simulation {
         for stream in self
             .streams
             .iter_mut()
-            .filter(|one| out.expired.contains(&one.id))
+            .filter(|one| out.expired_streams.contains(&one.id))
         {
-            stream.cut_until.get_or_insert(now);
+            stream.partitioned_until.get_or_insert(now);
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The bodies of documents. Fields are only added, and a tag is never used again.
+//! Protobuf messages for the bodies of config documents. Only add fields, and never reuse a tag
+//! number.
 
 use bytes::Bytes;
 
 use super::PacingBody;
 
-/// A RelayCluster as nodes need it.
+/// The settings of a RelayCluster that nodes need.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ClusterBody {
     /// DNS servers as `ip:port`. Empty uses the system's.
@@ -13,7 +14,7 @@ pub struct ClusterBody {
     /// The retry schedule for deferred mail.
     #[prost(message, optional, tag = "2")]
     pub retry: Option<RetryBody>,
-    /// How much of addresses logs show: 0 all, 1 the domain, 2 nothing.
+    /// How much of each email address is logged: 0 all of it, 1 only the domain, 2 nothing.
     #[prost(uint32, tag = "4")]
     pub log_addresses: u32,
     /// The relay's hostname as lowercase A-labels, or empty if unset.
@@ -28,7 +29,7 @@ pub struct ClusterBody {
     /// The address that all other mail is redirected to, or empty for none.
     #[prost(string, tag = "7")]
     pub redirect_to: String,
-    /// Retention of history; absent: the defaults.
+    /// Retention settings for event history. If absent, the defaults apply.
     #[prost(message, optional, tag = "8")]
     pub events: Option<EventsBody>,
     /// Automatic suppression; absent: the defaults.
@@ -37,13 +38,15 @@ pub struct ClusterBody {
     /// Private networks that webhooks may reach, CIDR.
     #[prost(string, repeated, tag = "10")]
     pub sink_networks: Vec<String>,
-    /// Providers, tenants and reply rules; absent: the built-in ones.
+    /// Delivery rate settings: provider limits, tenant weights and reply rules. If absent, the
+    /// built-in ones apply.
     #[prost(message, optional, tag = "11")]
     pub pacing: Option<PacingBody>,
-    /// Private networks in which next hops may be; absent: all.
+    /// Private networks in which next hops are allowed. If absent, all are allowed.
     #[prost(message, optional, tag = "12")]
     pub next_hop_networks: Option<NetworksBody>,
-    /// Tokens that were issued for longer are refused; absent: the default.
+    /// Login tokens with a longer lifetime than this, in seconds, are rejected. If absent, the
+    /// default applies.
     #[prost(uint32, optional, tag = "13")]
     pub max_token_lifetime_seconds: Option<u32>,
     /// The inbox server that gets all mail that `only_to` does not name.
@@ -52,23 +55,25 @@ pub struct ClusterBody {
 }
 
 impl ClusterBody {
-    /// Replaces an empty `only_to` when `catch` is set. A node that does not know `catch` then
-    /// bounces mail instead of delivering it to everybody.
-    pub(crate) const NOBODY: &str = "nobody@catch.invalid";
+    /// Placeholder address that replaces an empty `only_to` when `catch` is set. An older node that
+    /// does not support `catch` then bounces mail instead of delivering it to the real recipients.
+    pub(crate) const CATCH_PLACEHOLDER_ADDRESS: &str = "nobody@catch.invalid";
 
-    /// `onlyTo` as it was declared.
+    /// Returns `onlyTo` as it was declared, without the placeholder that is inserted for older
+    /// nodes.
     pub fn declared_only_to(&self) -> &[String] {
-        if self.catch.is_some() && self.only_to == [Self::NOBODY] {
+        if self.catch.is_some() && self.only_to == [Self::CATCH_PLACEHOLDER_ADDRESS] {
             return &[];
         }
         &self.only_to
     }
 }
 
-/// A list of networks that differs from an absent one when it is empty.
+/// A list of networks, wrapped in a message so that an empty list can be distinguished from an
+/// absent one.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct NetworksBody {
-    /// CIDR.
+    /// The networks, in CIDR notation.
     #[prost(string, repeated, tag = "1")]
     pub networks: Vec<String>,
 }
@@ -90,10 +95,10 @@ pub struct RetryBody {
     pub delay_notice_after_hours: u32,
 }
 
-/// A RelayDomain whose claim was accepted.
+/// The settings of a RelayDomain whose claim to its domain name was accepted.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DomainBody {
-    /// Lower-case A-label.
+    /// The declared domain, as lower-case A-labels.
     #[prost(string, tag = "1")]
     pub domain: String,
     /// The tenant responsible for the domain's mail: the resource's namespace.
@@ -131,7 +136,7 @@ pub struct Requirement {
 /// under them.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RetiredBody {
-    /// Lower-case A-label.
+    /// The removed domain, as lower-case A-labels.
     #[prost(string, tag = "1")]
     pub domain: String,
     /// Routing for mail to the domain.
@@ -154,10 +159,10 @@ pub struct InboundBody {
     /// Servers to deliver to. Empty means MX lookup.
     #[prost(message, repeated, tag = "2")]
     pub targets: Vec<TargetBody>,
-    /// Which of its addresses exist; absent: all.
+    /// Which of the domain's addresses exist. If absent, every address is accepted.
     #[prost(message, optional, tag = "3")]
     pub recipients: Option<RecipientsBody>,
-    /// 0 Report, 1 Off, 2 Enforce.
+    /// The DMARC verification mode: 0 Report, 1 Off, 2 Enforce.
     #[prost(uint32, tag = "4")]
     pub verification: u32,
 }
@@ -165,7 +170,7 @@ pub struct InboundBody {
 /// Which addresses of a domain exist.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RecipientsBody {
-    /// 0 Any, 1 List, 2 CallForward.
+    /// How recipients are checked: 0 Any, 1 List, 2 CallForward.
     #[prost(uint32, tag = "1")]
     pub mode: u32,
     /// For mode 1: sorted hashes of addresses and local parts ([`crate::Recipients::List`]).
@@ -176,25 +181,27 @@ pub struct RecipientsBody {
 /// A mail server.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TargetBody {
-    /// Name or address.
+    /// The server's host name or IP address.
     #[prost(string, tag = "1")]
     pub host: String,
     /// TCP port.
     #[prost(uint32, tag = "2")]
     pub port: u32,
-    /// 0 Opportunistic, 1 Off, 2 Required, 3 Implicit.
+    /// The TLS policy: 0 Opportunistic, 1 Off, 2 Required, 3 Implicit.
     #[prost(uint32, tag = "3")]
     pub tls: u32,
-    /// With `tls` 2, selects Encrypted. It has no number of its own, because older nodes would
-    /// reject the whole domain and might misroute mail or send it in plaintext. Read as Required,
-    /// mail is at worst deferred.
+    /// If set while `tls` is 2 (Required), the policy is Encrypted: TLS without certificate
+    /// verification. Encrypted has no number of its own, because older nodes would reject the whole
+    /// domain and might misroute mail or send it in plaintext. They read it as Required, which at
+    /// worst defers mail.
     #[prost(bool, tag = "4")]
     pub any_certificate: bool,
     /// The LMTP port, or 0 for SMTP. If set, `port` is 0, so older nodes fail to connect and defer
     /// mail instead of having it rejected by an LMTP server.
     #[prost(uint32, tag = "5")]
     pub lmtp_port: u32,
-    /// Name of the [`CaBundleBody`] of the same namespace that is trusted for it; empty: none.
+    /// Name of the CA bundle ([`CaBundleBody`]) in the same namespace that is trusted for this
+    /// server. Empty for none.
     #[prost(string, tag = "6")]
     pub ca_secret: String,
 }
@@ -205,8 +212,8 @@ pub struct CaBundleBody {
     /// DER-encoded certificates.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub certificates: Vec<Vec<u8>>,
-    /// A DeliveryPool names it in `egress.caSecretName`. Only the operator sets this, because its
-    /// edges never see the pool itself.
+    /// Whether a DeliveryPool references this bundle in `egress.caSecretName`. Only the operator
+    /// sets this, because the edge nodes that it runs never receive the pool itself.
     #[prost(bool, tag = "2")]
     pub of_pool: bool,
 }
@@ -285,16 +292,17 @@ pub struct SmartHostBody {
     /// The address that mail is sent from; empty: the author's.
     #[prost(string, tag = "5")]
     pub sender: String,
-    /// Open connections of all delivery nodes; 0: as many as their pools allow.
+    /// Maximum open connections to this host across all delivery nodes. With 0, only the pools'
+    /// limits apply.
     #[prost(uint32, tag = "6")]
     pub connections: u32,
     /// Messages per minute across all delivery nodes, or 0 for no limit.
     #[prost(uint32, tag = "7")]
     pub messages_per_minute: u32,
-    /// Recipients in any 24 hours; 0: any number.
+    /// Maximum recipients in any 24 hours, or 0 for no limit.
     #[prost(uint32, tag = "8")]
     pub recipients_per_day: u32,
-    /// Header fields that the host writes itself.
+    /// Header fields that the smart host overwrites.
     #[prost(string, repeated, tag = "9")]
     pub rewrites: Vec<String>,
     /// The credential is a certificate. Older nodes look for a password, find none and defer the
@@ -311,7 +319,7 @@ pub struct SmartHostBody {
     /// Messages per hour across all delivery nodes, or 0 for no limit.
     #[prost(uint32, tag = "13")]
     pub messages_per_hour: u32,
-    /// Recipients in one transaction; 0: any number.
+    /// Maximum recipients in one SMTP transaction, or 0 for no limit.
     #[prost(uint32, tag = "14")]
     pub recipients_per_message: u32,
     /// The host refuses mail with more than one DKIM-Signature.
@@ -334,7 +342,8 @@ pub struct OAuthBody {
     /// The requested OAuth scope.
     #[prost(string, tag = "3")]
     pub scope: String,
-    /// 0 ClientSecret, 1 RefreshToken, 2 Certificate, 3 WorkloadIdentity (which nodes refuse).
+    /// The credential type: 0 ClientSecret, 1 RefreshToken, 2 Certificate, 3 WorkloadIdentity
+    /// (which nodes reject).
     #[prost(uint32, tag = "4")]
     pub credential: u32,
 }
@@ -359,7 +368,8 @@ pub struct AccountBody {
     /// Password verifiers (RFC 5803), never plaintext passwords.
     #[prost(string, repeated, tag = "2")]
     pub verifiers: Vec<String>,
-    /// `shop.example`, `*.shop.example` or `ann@shop.example`.
+    /// Sender addresses that the account may use, each like `shop.example`, `*.shop.example` or
+    /// `ann@shop.example`.
     #[prost(string, repeated, tag = "3")]
     pub senders: Vec<String>,
     /// The mail class. Empty uses the class of the first sender's domain.
@@ -385,21 +395,21 @@ pub struct TokenIssuerBody {
     /// The issuer's name, as it appears in tokens.
     #[prost(string, tag = "1")]
     pub issuer: String,
-    /// Its public keys (RFC 7517).
+    /// The issuer's public keys, as a JSON Web Key Set (RFC 7517).
     #[prost(string, tag = "2")]
     pub jwks: String,
 }
 
-/// A sealed credential for logging in to a smart host.
+/// An encrypted credential for logging in to a smart host.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CredentialBody {
-    /// Id of the sealing key.
+    /// Id of the key that encrypted the credential.
     #[prost(string, tag = "1")]
     pub seal: String,
     /// The 12-byte nonce.
     #[prost(bytes = "bytes", tag = "2")]
     pub nonce: Bytes,
-    /// A [`crate::seal::SecretBody`], and the tag of AES-256-GCM.
+    /// An encrypted [`crate::seal::SecretBody`], followed by the AES-256-GCM tag.
     #[prost(bytes = "bytes", tag = "3")]
     pub sealed: Bytes,
 }
@@ -407,25 +417,26 @@ pub struct CredentialBody {
 /// A DKIM key for delivery nodes.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct KeyBody {
-    /// Lower-case A-label, unless `signed_domain` is there: ask [`KeyBody::signed_domain`].
+    /// The signing domain as lower-case A-labels, or a placeholder if `domain_with_smart_hosts` is
+    /// set. Read it through [`KeyBody::signed_domain`].
     #[prost(string, tag = "1")]
     pub domain: String,
-    /// The record is at `<selector>._domainkey.<domain>`.
+    /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
     #[prost(string, tag = "2")]
     pub selector: String,
-    /// 1 RSA2048, 2 Ed25519.
+    /// The signature algorithm: 1 RSA2048, 2 Ed25519.
     #[prost(uint32, tag = "3")]
     pub algorithm: u32,
     /// The key is used for signing. Otherwise it was only distributed in advance.
     #[prost(bool, tag = "4")]
     pub active: bool,
-    /// Id of the sealing key.
+    /// Id of the key that encrypted the private key.
     #[prost(string, tag = "5")]
     pub seal: String,
     /// The 12-byte nonce.
     #[prost(bytes = "bytes", tag = "6")]
     pub nonce: Bytes,
-    /// The private key, PKCS#8 PEM, and the tag of AES-256-GCM.
+    /// The encrypted private key (PKCS#8 PEM), followed by the AES-256-GCM tag.
     #[prost(bytes = "bytes", tag = "7")]
     pub sealed: Bytes,
     /// The real domain, if it has smart hosts. `domain` is then a placeholder, so nodes without
@@ -444,47 +455,47 @@ impl KeyBody {
     }
 }
 
-/// Retention of history.
+/// Retention settings for event history.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct EventsBody {
-    /// Days; 0: history is off.
+    /// Number of days for which events are kept. 0 turns history off.
     #[prost(uint32, tag = "1")]
     pub days: u32,
-    /// Percent of the volume.
+    /// Maximum disk space for history, in percent of the storage volume.
     #[prost(uint32, tag = "2")]
     pub max_share_percent: u32,
 }
 
-/// Automatic suppression.
+/// Settings for automatically adding recipients to the suppression list.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SuppressionBody {
     /// Whether automatic suppression is enabled.
     #[prost(bool, tag = "1")]
     pub automatic: bool,
-    /// Days until an entry ends.
+    /// Number of days until an automatic suppression entry expires.
     #[prost(uint32, tag = "2")]
     pub days: u32,
 }
 
-/// An EventSink without its secrets. The namespace in its key is its tenant.
+/// A webhook (EventSink) without its secrets. Its tenant is the namespace in the document key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SinkBody {
-    /// Where batches are posted.
+    /// The URL that event batches are posted to.
     #[prost(string, tag = "1")]
     pub url: String,
     /// The webhook receives the events of every tenant.
     #[prost(bool, tag = "2")]
     pub all_tenants: bool,
-    /// Numbers of [`events::Kind`]; empty: all.
+    /// The event kinds to send, as numbers of [`events::Kind`]. Empty sends all.
     #[prost(uint32, repeated, tag = "3")]
     pub kinds: Vec<u32>,
-    /// Classes of mail; empty: all.
+    /// The mail classes whose events are sent. Empty sends all.
     #[prost(string, repeated, tag = "4")]
     pub classes: Vec<String>,
-    /// Events in one request at most.
+    /// Maximum events in one webhook request.
     #[prost(uint32, tag = "5")]
     pub batch_events: u32,
-    /// Seconds that an event may wait for its batch.
+    /// Maximum time in seconds that an event waits for its batch to fill.
     #[prost(uint32, tag = "6")]
     pub batch_seconds: u32,
     /// Event delivery is suspended.

@@ -1,10 +1,10 @@
-//! The part of a cluster's document that paces delivery. Fields are only added, and a tag is never
-//! used again.
+//! The delivery rate settings in a RelayCluster's config document. Only add fields, and never reuse
+//! a tag number.
 
 /// A RelayCluster's overrides of the providers and reply rules that are built into each node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PacingBody {
-    /// Further providers, and changes to built-in ones.
+    /// Additional mailbox providers, and overrides of built-in ones.
     #[prost(message, repeated, tag = "1")]
     pub providers: Vec<ProviderBody>,
     /// Tenants with a weight or limits.
@@ -24,7 +24,8 @@ pub struct ProviderBody {
     /// The provider's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Suffixes of its MX hosts, lower-case A-labels; empty: the built-in ones.
+    /// Suffixes of the provider's MX host names, as lower-case A-labels. Empty uses the built-in
+    /// suffixes.
     #[prost(string, repeated, tag = "2")]
     pub mx: Vec<String>,
     /// The provider's limits, if any are set.
@@ -38,7 +39,7 @@ pub struct ProviderBody {
 /// Limits shared by all delivery nodes. 0 means no limit, and absent means not set.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SharedLimitsBody {
-    /// Open connections.
+    /// Maximum open connections.
     #[prost(uint32, optional, tag = "1")]
     pub connections: Option<u32>,
     /// Messages per second.
@@ -49,7 +50,7 @@ pub struct SharedLimitsBody {
     pub messages_per_hour: Option<u32>,
 }
 
-/// A tenant's share of delivery.
+/// A tenant's scheduling weight and delivery limits.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TenantBody {
     /// The tenant's namespace.
@@ -78,11 +79,12 @@ pub struct ReplyRuleBody {
     /// Enhanced status code patterns, such as `4.7.28` or `4.7.*`. Empty matches any or none.
     #[prost(string, repeated, tag = "4")]
     pub enhanced: Vec<String>,
-    /// Phrases in lower case, with single spaces; empty: any text.
+    /// Phrases to match in the reply text, in lower case with single spaces. Empty matches any
+    /// text.
     #[prost(string, repeated, tag = "5")]
     pub text: Vec<String>,
-    /// 1 SlowDown, 2 FewerConnections, 3 PauseProvider, 4 PauseSender, 5 RetryLater, 6 Return, 7
-    /// Suppress.
+    /// The action for a matching reply: 1 SlowDown, 2 FewerConnections, 3 PauseProvider, 4
+    /// PauseSender, 5 RetryLater, 6 Return, 7 Suppress.
     #[prost(uint32, tag = "6")]
     pub action: u32,
     /// Pause length in seconds. 0 uses the action's default.

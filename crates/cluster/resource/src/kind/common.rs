@@ -1,4 +1,4 @@
-//! What several kinds share: references, pods' templates, conditions.
+//! Types shared by several resource kinds: references, pod templates and conditions.
 
 use std::collections::BTreeMap;
 

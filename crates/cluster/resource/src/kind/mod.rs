@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_privileged_port_is_raised_in_the_pod() {
+    fn privileged_port_maps_to_unprivileged_container_port() {
         let listener = |text: &str| -> Listener { serde_json::from_str(text).expect("good") };
         let smtp = listener(r#"{"name": "smtp", "protocol": "SMTP", "port": 25}"#);
         assert_eq!(

@@ -10,11 +10,11 @@ use serde::Serialize;
 pub(crate) struct CelRule {
     /// The CEL expression, which must be true.
     rule: &'static str,
-    /// The error that the user sees otherwise.
+    /// The error message that the user sees if the expression is false.
     message: &'static str,
 }
 
-// All kinds
+// Rules for all resource kinds.
 
 pub(crate) const CLUSTER_REF_IMMUTABLE: CelRule = CelRule {
     rule: "self == oldSelf",
@@ -27,7 +27,7 @@ pub(crate) const CANONICAL_NETWORKS: CelRule = CelRule {
         2001:db8::/32, and never /0",
 };
 
-// DeliveryPool
+// Rules for DeliveryPool.
 
 pub(crate) const ONE_SMART_HOST_FIELD: CelRule = CelRule {
     rule: "!has(self.smartHost) || !has(self.smartHosts) || self.smartHosts.size() == 0",
@@ -45,7 +45,7 @@ pub(crate) const PROXY_URL_WITHOUT_PASSWORD: CelRule = CelRule {
         names",
 };
 
-// DkimKey
+// Rules for DkimKey.
 
 pub(crate) const KEY_IMMUTABLE: CelRule = CelRule {
     rule: "self.domainRef == oldSelf.domainRef && self.domain == oldSelf.domain \
@@ -59,7 +59,7 @@ pub(crate) const REVOCATION_PERMANENT: CelRule = CelRule {
     message: "a revoked key stays revoked",
 };
 
-// EdgePool
+// Rules for EdgePool.
 
 pub(crate) const BLOCK_LIST_ANSWERS_LOOPBACK: CelRule = CelRule {
     rule: "self.all(a, a.startsWith('127.') && isIP(a))",
@@ -145,7 +145,7 @@ pub(crate) const MESSAGE_SIZE_RANGE: CelRule = CelRule {
     message: "messageSize is a quantity from 64Ki to 128Mi",
 };
 
-// QueuePool
+// Rules for QueuePool.
 
 pub(crate) const REPLICAS_COVER_REPLICATION: CelRule = CelRule {
     rule: "self.replicas >= self.replicationFactor",
@@ -183,7 +183,7 @@ pub(crate) const VOLUME_SIZE_MIN: CelRule = CelRule {
     message: "size is a quantity of at least 2Gi",
 };
 
-// RelayCluster
+// Rules for RelayCluster.
 
 pub(crate) const WINDOW_START_FORMAT: CelRule = CelRule {
     rule: "self.matches('^([01]?[0-9]|2[0-3]):[0-5][0-9]$')",
@@ -225,7 +225,7 @@ pub(crate) const PAUSE_NEEDS_PAUSING_ACTION: CelRule = CelRule {
     message: "pauseSeconds is for SlowDown, PauseProvider and PauseSender",
 };
 
-// RelayDomain
+// Rules for RelayDomain.
 
 pub(crate) const INBOUND_OR_OUTBOUND: CelRule = CelRule {
     rule: "has(self.inbound) || has(self.outbound)",
@@ -286,7 +286,7 @@ pub(crate) const ROTATE_AFTER_MIN: CelRule = CelRule {
     message: "write 0 to never rotate, else at least 7",
 };
 
-// Smart hosts
+// Rules for smart hosts.
 
 pub(crate) const LOGIN_NEEDS_VERIFIED_TLS: CelRule = CelRule {
     rule: "!has(self.auth) || !has(self.tls) || self.tls == 'Required' || self.tls == 'Implicit'",
@@ -325,7 +325,7 @@ pub(crate) const MECHANISM_MATCHES_CREDENTIAL: CelRule = CelRule {
     message: "XOAUTH2 and OAUTHBEARER need oauth, and the other mechanisms need a password",
 };
 
-// SubmissionAccount
+// Rules for SubmissionAccount.
 
 pub(crate) const ONE_CREDENTIAL_SOURCE: CelRule = CelRule {
     rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) \

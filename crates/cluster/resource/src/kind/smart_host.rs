@@ -1,4 +1,5 @@
-//! Smart hosts, as DeliveryPools and RelayDomains name them: relays that take our outbound mail.
+//! Smart host settings of DeliveryPools and RelayDomains. A smart host is an upstream relay that
+//! accepts our outbound mail.
 
 use serde::{Deserialize, Serialize};
 
@@ -283,7 +284,8 @@ pub enum OAuthCredential {
 }
 
 impl OAuthCredential {
-    /// The default is not serialized, because older programs refuse a file that has the field.
+    /// Returns true for the default credential type. The default is not serialized, because older
+    /// versions reject a file that has the field.
     pub(crate) fn is_default(&self) -> bool {
         *self == OAuthCredential::default()
     }

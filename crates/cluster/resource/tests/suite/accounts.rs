@@ -7,7 +7,7 @@ use resource::encode::{
     AccountSecret, ResourceId, account_username, submission_account, token_issuer,
 };
 use resource::{
-    Account, AccountClaim, Catalog, Compiled, DocumentKind, Documents, SenderDomains,
+    Account, AccountClaim, Catalog, CompiledResources, DocumentKind, Documents, SenderDomains,
     SubmissionAccountSpec, compile_dir, validate_accounts,
 };
 use sasl::Verifier;
@@ -26,7 +26,8 @@ fn domain(namespace: &str, name: &str, spec: &str) -> String {
     account(namespace, name, spec).replace("SubmissionAccount", "RelayDomain")
 }
 
-/// Domains of two tenants, one inside a wildcard of the other.
+/// Returns RelayDomain YAML for two tenants. One domain of `bank` lies under a wildcard declared by
+/// `shop`.
 fn domains() -> String {
     [
         domain(
@@ -45,12 +46,12 @@ fn domains() -> String {
     .concat()
 }
 
-fn compile(text: &str) -> Result<Compiled, String> {
+fn compile(text: &str) -> Result<CompiledResources, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled.map_err(|error| error.to_string())
 }
 
-fn with(spec: &str) -> Result<Catalog, String> {
+fn catalog_with_account(spec: &str) -> Result<Catalog, String> {
     let verifiers = format!("{{verifiers: ['{}'], ", verifier("pencil"));
     let spec = spec.replacen('{', &verifiers, 1);
     compile(&(domains() + &account("shop", "ann", &spec))).map(|compiled| compiled.catalog())
@@ -62,7 +63,7 @@ fn may_send_as(account: &Account, address: &str) -> bool {
 
 #[test]
 fn an_account_logs_in_by_its_name_in_any_letter_case() {
-    let catalog = with("{senders: [shop.example]}").unwrap();
+    let catalog = catalog_with_account("{senders: [shop.example]}").unwrap();
     let found = catalog.account("Ann@Shop").expect("it is there");
     assert!(found.verifiers[0].verifies("pencil"));
     assert_eq!(
@@ -71,7 +72,7 @@ fn an_account_logs_in_by_its_name_in_any_letter_case() {
     );
     assert!(catalog.has_accounts() && !catalog.relays_nothing());
     assert!(catalog.account("ann").is_none());
-    let named = with(
+    let named = catalog_with_account(
         "{username: Printer-7, class: slow, state: suspended, senders: [shop.example], limits: {messagesPerHour: 9}}",
     );
     let named = named.unwrap();
@@ -96,7 +97,7 @@ fn account_sends_only_from_its_senders_and_tenant_domains() {
         ("[shop.example]", "ann@a.shop.example", false),
         ("['*.shop.example']", "ann@a.shop.example", true),
         ("['*.shop.example']", "ann@shop.example", false),
-        // Another tenant's, inside the wildcard.
+        // These domains match the wildcard but belong to another tenant.
         ("['*.shop.example']", "ann@pay.shop.example", false),
         ("['*.shop.example']", "ann@x.pay.shop.example", false),
         ("[Ann@shop.example]", "ann@shop.example", true),
@@ -106,7 +107,7 @@ fn account_sends_only_from_its_senders_and_tenant_domains() {
         ("[ann+orders@shop.example]", "ann@shop.example", false),
         ("[shop.example]", "ann@[192.0.2.1]", false),
     ] {
-        let catalog = with(&format!("{{senders: {senders}}}")).unwrap();
+        let catalog = catalog_with_account(&format!("{{senders: {senders}}}")).unwrap();
         let account = catalog.account("ann@shop").expect("it is there");
         assert_eq!(may_send_as(account, address), may, "{senders} {address}");
     }
@@ -115,7 +116,7 @@ fn account_sends_only_from_its_senders_and_tenant_domains() {
 #[test]
 fn an_account_may_be_bound_to_networks() {
     let from = |spec: &str, client: Option<&str>| {
-        let catalog = with(spec).unwrap();
+        let catalog = catalog_with_account(spec).unwrap();
         let account: &Arc<Account> = catalog.account("ann@shop").expect("it is there");
         account.may_log_in_from(client.map(|client| client.parse().expect("an address")))
     };
@@ -161,7 +162,7 @@ fn account_errors_suggest_a_fix() {
             "write Active or Suspended",
         ),
     ] {
-        let output = with(spec).unwrap_err();
+        let output = catalog_with_account(spec).unwrap_err();
         assert!(output.contains(text), "{spec}: {output}");
     }
     let output = compile(&account("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
@@ -193,7 +194,7 @@ fn misplaced_password_is_not_echoed() {
 }
 
 #[test]
-fn two_accounts_of_one_name_are_an_error_that_names_both() {
+fn duplicate_username_error_names_both_accounts() {
     let spec = format!(
         "{{verifiers: ['{}'], senders: [shop.example], username: NAME}}",
         verifier("a")
@@ -242,7 +243,7 @@ fn account_has_no_verifiers_until_password_file_is_read() {
 }
 
 #[test]
-fn a_domain_from_which_an_account_sends_needs_no_networks() {
+fn domain_used_by_an_account_needs_no_networks() {
     let spec = format!(
         "{{verifiers: ['{}'], senders: [ann@shop.example]}}",
         verifier("a")
@@ -258,7 +259,7 @@ fn a_domain_from_which_an_account_sends_needs_no_networks() {
 }
 
 #[test]
-fn two_passwords_that_scram_cannot_tell_apart_are_warned_of() {
+fn verifiers_with_different_salts_produce_a_warning() {
     let warnings = |second: Verifier| {
         let spec = format!(
             "{{verifiers: ['{}', '{second}'], senders: [shop.example]}}",
@@ -324,9 +325,9 @@ fn older_account_wins_username_and_squatting_is_rejected() {
         claim("bank", "f", 1, "x@shop.example"),
         claim("shop", "g", 10, "g@shop"),
     ];
-    let judged = validate_accounts(&domains, &claims);
+    let results = validate_accounts(&domains, &claims);
     let output = |n: usize| -> Vec<String> {
-        let refusals = judged[n].iter();
+        let refusals = results[n].iter();
         refusals
             .map(|one| format!("{} {}: {one}", one.blocks_publishing(), one.field()))
             .collect()
@@ -377,12 +378,12 @@ fn older_account_wins_username_and_squatting_is_rejected() {
     assert_eq!(account_username(named, &shop, &secret), "ann@shop");
 }
 
-/// An EdDSA key beside the one of RFC 7517 appendix A.1 (P-256).
+/// A JSON Web Key Set with an EdDSA key and the P-256 key from RFC 7517 appendix A.1.
 const JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"kty": "EC", "crv": "P-256", "kid": "1",
     "x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4", "y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}"#;
 
 #[test]
-fn a_service_account_logs_in_by_its_name_and_an_issuers_tokens() {
+fn catalog_resolves_service_account_and_token_issuer() {
     let named = |name| ResourceId {
         namespace: "shop",
         name,
@@ -427,7 +428,7 @@ fn username_can_move_between_accounts_but_stays_unique() {
         let accounts = accounts.filter(|one| one.key.kind == DocumentKind::SubmissionAccount);
         accounts.map(|one| (one.key, one.body)).collect::<Vec<_>>()
     };
-    let with = |name: &str, username: &str| {
+    let account_with_username = |name: &str, username: &str| {
         let verifier = verifier(name);
         let spec =
             format!("{{verifiers: ['{verifier}'], senders: [shop.example], username: {username}}}");
@@ -435,10 +436,13 @@ fn username_can_move_between_accounts_but_stays_unique() {
     };
     let mut node = Documents::default();
     assert_eq!(
-        node.apply_changes(documents(&(with("a", "one") + &with("b", "two"))), []),
+        node.apply_changes(
+            documents(&(account_with_username("a", "one") + &account_with_username("b", "two"))),
+            []
+        ),
         []
     );
-    let rejected = node.apply_changes(documents(&with("b", "One")), []);
+    let rejected = node.apply_changes(documents(&account_with_username("b", "One")), []);
     assert_eq!(rejected.len(), 1);
     assert!(
         rejected[0].1.contains("SubmissionAccount/shop/a"),
@@ -451,7 +455,10 @@ fn username_can_move_between_accounts_but_stays_unique() {
     };
     assert!(logs_in(&node, "one", "a") && logs_in(&node, "two", "b"));
     assert_eq!(
-        node.apply_changes(documents(&(with("a", "two") + &with("b", "one"))), []),
+        node.apply_changes(
+            documents(&(account_with_username("a", "two") + &account_with_username("b", "one"))),
+            []
+        ),
         []
     );
     assert!(logs_in(&node, "one", "b") && logs_in(&node, "two", "a"));

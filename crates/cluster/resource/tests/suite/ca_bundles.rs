@@ -5,7 +5,7 @@ use resource::{CaBundle, Catalog, Documents, Route, retire};
 use serde_json::{Value, json};
 
 use crate::definitions::create;
-use crate::logins::{compile, domain_with, pool_with};
+use crate::logins::{compile, domain_with_smart_host, pool_with_smart_host};
 
 fn server(tls: &str, secret: &str) -> Value {
     json!({"host": "a.test", "tls": tls, "caSecretName": secret})
@@ -20,7 +20,8 @@ fn bundle(namespace: &str) -> CaBundle {
     [namespace.as_bytes().to_vec()].into()
 }
 
-/// The catalog of a directory in which every named Secret exists.
+/// Compiles the resources into a catalog, supplying a dummy CA bundle for every Secret they
+/// reference.
 fn catalog(resources: &[(&str, &str, Value)]) -> Catalog {
     let mut compiled = compile(resources).unwrap();
     for file in &mut compiled.ca_files {
@@ -29,8 +30,8 @@ fn catalog(resources: &[(&str, &str, Value)]) -> Catalog {
     compiled.catalog()
 }
 
-/// Returns the CA bundle of the first server that takes the shop's mail to `domain`.
-fn trusted(catalog: &Catalog, domain: &str) -> Option<CaBundle> {
+/// Returns the CA bundle used to verify the first next hop for mail from tenant `shop` to `domain`.
+fn trusted_bundle(catalog: &Catalog, domain: &str) -> Option<CaBundle> {
     let name = match catalog.route_from(domain, 0, "shop", Some("shop.example")) {
         Route::Targets(targets) => targets[0].ca.clone(),
         Route::SmartHosts(hosts) => hosts[0].target.ca.clone(),
@@ -45,16 +46,16 @@ fn secrets_of_the_same_name_stay_in_their_namespaces() {
     let catalog = catalog(&[
         ("RelayDomain", "a", inbound("a.example", host.clone())),
         ("RelayDomain", "b", inbound("b.example", host.clone())),
-        ("RelayDomain", "shop", domain_with(host)),
+        ("RelayDomain", "shop", domain_with_smart_host(host)),
         (
             "DeliveryPool",
             "mail",
             json!({"egress": {"caSecretName": "ca"}}),
         ),
     ]);
-    assert_eq!(trusted(&catalog, "a.example"), Some(bundle("a")));
-    assert_eq!(trusted(&catalog, "b.example"), Some(bundle("b")));
-    assert_eq!(trusted(&catalog, "c.example"), Some(bundle("shop")));
+    assert_eq!(trusted_bundle(&catalog, "a.example"), Some(bundle("a")));
+    assert_eq!(trusted_bundle(&catalog, "b.example"), Some(bundle("b")));
+    assert_eq!(trusted_bundle(&catalog, "c.example"), Some(bundle("shop")));
     assert_eq!(catalog.delivery().ca.as_deref(), Some("mail/ca"));
     assert_eq!(catalog.pool_ca_bundles(), [bundle("mail")]);
 }
@@ -68,7 +69,7 @@ fn unused_or_cross_namespace_bundle_is_rejected() {
         ),
         (
             "DeliveryPool",
-            pool_with(json!({"host": "a.test", "caSecretName": "ca"})),
+            pool_with_smart_host(json!({"host": "a.test", "caSecretName": "ca"})),
         ),
     ] {
         assert!(create(kind, spec.clone()).contains("caSecretName needs"));
@@ -92,25 +93,29 @@ fn unused_or_cross_namespace_bundle_is_rejected() {
         );
     }
     assert_eq!(
-        create("DeliveryPool", pool_with(server("Implicit", "ca"))),
+        create(
+            "DeliveryPool",
+            pool_with_smart_host(server("Implicit", "ca"))
+        ),
         ""
     );
 }
 
 #[test]
 fn waiting_mail_keeps_the_bundles_of_a_removed_domain() {
-    let mut spec = domain_with(server("Required", "out"));
+    let mut spec = domain_with_smart_host(server("Required", "out"));
     spec["inbound"] = json!({"targets": [server("Required", "in")]});
     let resources = [("RelayDomain", "shop", spec)];
     let before = catalog(&resources);
     let after = Catalog::default().carry_over_from(&before, 1);
-    assert_eq!(trusted(&after, "shop.example"), Some(bundle("shop")));
-    assert_eq!(trusted(&after, "c.example"), Some(bundle("shop")));
+    assert_eq!(trusted_bundle(&after, "shop.example"), Some(bundle("shop")));
+    assert_eq!(trusted_bundle(&after, "c.example"), Some(bundle("shop")));
 
-    // Removing a Secret that is still named revokes it.
+    // A CA bundle is no longer trusted once its Secret is deleted, even if a resource still
+    // references it.
     let mut compiled = compile(&resources).unwrap();
     assert_eq!(
-        trusted(
+        trusted_bundle(
             &compiled.catalog().carry_over_from(&after, 2),
             "shop.example"
         ),
@@ -134,12 +139,12 @@ fn edges_trust_the_bundle_of_an_applied_pool_until_it_is_deleted() {
         .unwrap()
         .pool_documents;
     for namespace in ["mail", "shop"] {
-        let of = ResourceId {
+        let resource_id = ResourceId {
             namespace,
             name: "ca",
             generation: 0,
         };
-        sent.push(ca_bundle(of, &bundle(namespace), false));
+        sent.push(ca_bundle(resource_id, &bundle(namespace), false));
     }
     let mut node = Documents::default();
     assert!(

@@ -52,7 +52,7 @@ pub fn object(kind: &str, name: &str, spec: Value) -> Value {
 }
 
 /// Returns the messages of the validation rules that reject the object.
-fn refused(kind: &str, new: &Value, old: Option<&Value>) -> String {
+fn validation_errors(kind: &str, new: &Value, old: Option<&Value>) -> String {
     match Validator::new().validate(schema(kind), new, old) {
         Ok(_) => String::new(),
         Err(errors) => errors.to_string(),
@@ -60,12 +60,12 @@ fn refused(kind: &str, new: &Value, old: Option<&Value>) -> String {
 }
 
 pub fn create(kind: &str, spec: Value) -> String {
-    refused(kind, &object(kind, "a", spec), None)
+    validation_errors(kind, &object(kind, "a", spec), None)
 }
 
 fn update(kind: &str, old: Value, new: Value) -> String {
     let (old, new) = (object(kind, "a", old), object(kind, "a", new));
-    refused(kind, &new, Some(&old))
+    validation_errors(kind, &new, Some(&old))
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn api_server_and_file_defaults_match() {
 }
 
 #[test]
-fn the_defaults_pass_their_own_rules() {
+fn defaults_pass_crd_validation() {
     for kind in ["RelayCluster", "QueuePool", "DeliveryPool"] {
         assert_eq!(create(kind, json!({})), "", "{kind}");
     }
@@ -325,7 +325,7 @@ fn validation_rules_suggest_a_fix() {
         );
     }
     let long = object("RelayCluster", &"a".repeat(41), json!({}));
-    assert!(refused("RelayCluster", &long, None).contains("at most 40"));
+    assert!(validation_errors("RelayCluster", &long, None).contains("at most 40"));
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn immutable_fields_cannot_be_changed() {
 }
 
 /// Collects schema problems that an API server or its rule cost estimator would reject.
-fn faults(path: &str, schema: &Value, found: &mut Vec<String>) {
+fn collect_schema_problems(path: &str, schema: &Value, found: &mut Vec<String>) {
     let mut fault = |text: &str| found.push(format!("{path}: {text}"));
     if !schema["nullable"].is_null() {
         fault("null could be stored");
@@ -402,10 +402,10 @@ fn faults(path: &str, schema: &Value, found: &mut Vec<String>) {
         _ => {}
     }
     for (name, schema) in schema["properties"].as_object().into_iter().flatten() {
-        faults(&format!("{path}.{name}"), schema, found);
+        collect_schema_problems(&format!("{path}.{name}"), schema, found);
     }
     if schema["items"].is_object() {
-        faults(&format!("{path}[]"), &schema["items"], found);
+        collect_schema_problems(&format!("{path}[]"), &schema["items"], found);
     }
 }
 
@@ -422,7 +422,7 @@ fn failed_volume_expansion_can_be_reverted() {
     let mut old = object("QueuePool", "a", json!({"storage": {"size": "30Ti"}}));
     old["status"]["conditions"] = json!([{"type": "Ready", "reason": "VolumeCannotGrow"}]);
     let new = object("QueuePool", "a", json!({}));
-    assert_eq!(refused("QueuePool", &new, Some(&old)), "");
+    assert_eq!(validation_errors("QueuePool", &new, Some(&old)), "");
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn definitions_are_small_and_bounded() {
         assert!(size < DEFINITION_BYTES_MAX, "{kind}: {size} octets");
         let mut found = Vec::new();
         for part in ["spec", "status"] {
-            faults(part, &schema(&kind)["properties"][part], &mut found);
+            collect_schema_problems(part, &schema(&kind)["properties"][part], &mut found);
         }
         assert!(found.is_empty(), "{kind}:\n{}", found.join("\n"));
     }
@@ -445,7 +445,8 @@ fn domain_pattern_allows_names_and_wildcards() {
     let pattern =
         schema("RelayDomain")["properties"]["spec"]["properties"]["domain"]["pattern"].clone();
     let pattern = pattern.as_str().unwrap().replace('\\', "\\\\");
-    // Only rules are evaluated here, so wrap the pattern in a rule.
+    // The test validator evaluates only CEL rules, not `pattern`, so wrap the pattern in a CEL
+    // rule.
     let rule = json!({"rule": format!("self.matches('{pattern}')"), "message": "no domain"});
     let rule = json!({"type": "string", "x-kubernetes-validations": [rule]});
     for (domain, good) in [
@@ -458,8 +459,8 @@ fn domain_pattern_allows_names_and_wildcards() {
         ("a b.example", false),
         ("a..example", false),
     ] {
-        let taken = Validator::new().validate(&rule, &json!(domain), None);
-        assert_eq!(taken.is_ok(), good, "{domain}");
+        let result = Validator::new().validate(&rule, &json!(domain), None);
+        assert_eq!(result.is_ok(), good, "{domain}");
     }
     for domain in ["a.example", "*.a.example", "*"] {
         assert_eq!(
@@ -489,7 +490,7 @@ fn domain_pattern_allows_names_and_wildcards() {
 }
 
 #[test]
-fn a_kind_has_the_same_names_here_as_on_kubernetes() {
+fn kind_aliases_match_crd_names() {
     for crd in crds() {
         let names = crd.spec.names;
         let short = names.short_names.unwrap_or_default();

@@ -6,14 +6,14 @@ use std::time::Duration;
 use prost::Message;
 use resource::document::DomainBody;
 use resource::{
-    BlockListAction, Catalog, Compiled, Dane, Document, Documents, EdgePoolSpec, EdgeSettings,
-    MilterAddress, MilterFailure, MilterMail, MtaSts, Verification, compile_dir,
+    BlockListAction, Catalog, CompiledResources, Dane, Document, Documents, EdgePoolSpec,
+    EdgeSettings, MilterAddress, MilterFailure, MilterMail, MtaSts, Verification, compile_dir,
 };
 use serde_json::{Value, json};
 
 use crate::definitions::{create, object};
 
-fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
+fn compile(kind: &str, spec: &str) -> Result<CompiledResources, String> {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: a}}\nspec: {spec}\n"
     );
@@ -21,7 +21,7 @@ fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
 }
 
 /// Returns the catalog that a node builds from a document.
-fn read(document: &Document, body: &[u8]) -> Catalog {
+fn catalog_from_document(document: &Document, body: &[u8]) -> Catalog {
     let mut documents = Documents::default();
     let rejected = documents.apply_changes([(document.key.clone(), body.to_vec().into())], []);
     assert!(rejected.is_empty(), "{rejected:?}");
@@ -32,7 +32,7 @@ fn edge(spec: &str) -> EdgeSettings {
     let compiled = compile("EdgePool", spec).unwrap();
     let document = &compiled.pool_documents[0];
     assert_eq!(
-        read(document, &document.body).edge(),
+        catalog_from_document(document, &document.body).edge(),
         compiled.edge.as_ref()
     );
     compiled.edge.unwrap()
@@ -44,12 +44,12 @@ fn domain(inbound: &str) -> Document {
 }
 
 fn verification(document: &Document, body: &[u8]) -> Verification {
-    let catalog = read(document, body);
+    let catalog = catalog_from_document(document, body);
     catalog.inbound("a.example").unwrap().verification
 }
 
 #[test]
-fn verification_reaches_nodes_as_it_is_written() {
+fn verification_mode_survives_document_encoding() {
     for (written, meant) in [
         ("Off", Verification::Off),
         ("false", Verification::Off),
@@ -77,7 +77,7 @@ fn missing_or_unknown_verification_mode_means_report() {
 }
 
 #[test]
-fn a_pool_that_uses_none_of_the_fields_has_none_in_its_document() {
+fn default_filter_fields_are_omitted_from_pool_document() {
     for (kind, spec) in [
         ("EdgePool", "{milters: [], blockLists: []}"),
         ("DeliveryPool", "{mtaSts: Enabled, dane: Disabled}"),
@@ -97,7 +97,7 @@ fn a_pool_that_uses_none_of_the_fields_has_none_in_its_document() {
 }
 
 #[test]
-fn mta_sts_is_obeyed_and_dane_is_not_unless_the_pool_says_otherwise() {
+fn mta_sts_defaults_to_enabled_and_dane_to_disabled() {
     let usual = Catalog::default().delivery();
     assert_eq!(
         (usual.mta_sts, usual.dane),
@@ -105,14 +105,18 @@ fn mta_sts_is_obeyed_and_dane_is_not_unless_the_pool_says_otherwise() {
     );
     let compiled = compile("DeliveryPool", "{mtaSts: off, dane: TrustResolver}").unwrap();
     let document = &compiled.pool_documents[0];
-    for catalog in [compiled.catalog(), read(document, &document.body)] {
+    for catalog in [
+        compiled.catalog(),
+        catalog_from_document(document, &document.body),
+    ] {
         let pool = catalog.delivery();
         assert_eq!(
             (pool.mta_sts, pool.dane),
             (MtaSts::Disabled, Dane::TrustResolver)
         );
     }
-    // Trusting the resolver must be explicit.
+    // `dane: true` is rejected: the user must write `TrustResolver` to opt in to trusting the DNS
+    // resolver.
     let error = compile("DeliveryPool", "{dane: true}").err().unwrap();
     assert!(error.contains("write Disabled or TrustResolver"), "{error}");
 }
@@ -227,7 +231,7 @@ fn invalid_filter_settings_name_their_field() {
 }
 
 #[test]
-fn an_api_server_fills_in_the_same_defaults_and_refuses_the_same_mistakes() {
+fn crd_defaults_and_validation_match_file_parsing() {
     let pool = |field: &str, value: Value| {
         let listeners = json!([{"name": "smtp", "protocol": "SMTP", "port": 25}]);
         json!({"listeners": listeners, field: value})

@@ -1,22 +1,25 @@
-//! `signHeaders` of a domain and `mtaStsExceptions` of a pool.
+//! Tests for the list fields `signHeaders` of a RelayDomain and `mtaStsExceptions` of a
+//! DeliveryPool.
 
-use resource::{Compiled, InvalidResources};
+use resource::{CompiledResources, InvalidResources};
 use serde_json::{Value, json};
 
 use crate::logins::compile;
 
-fn signing(names: Value) -> Result<Compiled, InvalidResources> {
+fn compile_with_sign_headers(names: Value) -> Result<CompiledResources, InvalidResources> {
     let spec = json!({"domain": "shop.example", "outbound": {"dkim": {"signHeaders": names}}});
     compile(&[("RelayDomain", "shop", spec)])
 }
 
-fn excepting(domains: Value) -> Result<Compiled, InvalidResources> {
+fn compile_with_mta_sts_exceptions(domains: Value) -> Result<CompiledResources, InvalidResources> {
     compile(&[("DeliveryPool", "mail", json!({"mtaStsExceptions": domains}))])
 }
 
 #[test]
-fn further_header_fields_reach_the_signer_as_written() {
-    let catalog = signing(json!(["X-Campaign-ID", "x_y"])).unwrap().catalog();
+fn extra_sign_headers_reach_the_signer_unchanged() {
+    let catalog = compile_with_sign_headers(json!(["X-Campaign-ID", "x_y"]))
+        .unwrap()
+        .catalog();
     assert_eq!(
         catalog.dkim()[0].sign_headers.join(" "),
         "X-Campaign-ID x_y"
@@ -39,7 +42,7 @@ fn header_fields_that_would_break_the_signature_are_refused() {
         (json!(["x".repeat(77)]), "[0]: invalid header field name"),
         (json!(many), ": 33 entries; at most 32"),
     ] {
-        let error_text = signing(names).unwrap_err().to_string();
+        let error_text = compile_with_sign_headers(names).unwrap_err().to_string();
         assert!(
             error_text.contains(&format!("signHeaders{error}")),
             "{error_text}"
@@ -49,7 +52,8 @@ fn header_fields_that_would_break_the_signature_are_refused() {
 
 #[test]
 fn exceptions_from_mta_sts_are_normalized_domain_names() {
-    let compiled = excepting(json!(["Partner.Example.", "bücher.example"])).unwrap();
+    let compiled =
+        compile_with_mta_sts_exceptions(json!(["Partner.Example.", "bücher.example"])).unwrap();
     let domains = compiled.catalog().delivery().mta_sts_exceptions;
     assert_eq!(domains.join(" "), "partner.example xn--bcher-kva.example");
     for bad in [
@@ -57,7 +61,9 @@ fn exceptions_from_mta_sts_are_normalized_domain_names() {
         json!(["*.a.example"]),
         json!(vec!["a.example"; 101]),
     ] {
-        let error_text = excepting(bad).unwrap_err().to_string();
+        let error_text = compile_with_mta_sts_exceptions(bad)
+            .unwrap_err()
+            .to_string();
         assert!(error_text.contains("spec.mtaStsExceptions"), "{error_text}");
     }
 }

@@ -10,7 +10,7 @@ use resource::{
     TlsPolicy, compile_dir, load_dir,
 };
 
-const GOOD: &str = "\
+const VALID_DOMAINS_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop, namespace: team-a, labels: {x: y}}
@@ -48,18 +48,18 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn domain_with(spec: &str) -> String {
+fn domain_yaml(spec: &str) -> String {
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d}}\nspec: {spec}\n"
     )
 }
 
-fn refused(spec: &str) -> String {
-    load(&[("d.yaml", &domain_with(spec))]).unwrap_err()
+fn domain_load_error(spec: &str) -> String {
+    load(&[("d.yaml", &domain_yaml(spec))]).unwrap_err()
 }
 
 #[test]
-fn nothing_declared_relays_nothing() {
+fn empty_config_relays_no_mail() {
     let catalog = load(&[]).unwrap();
     assert!(catalog.relays_nothing());
     assert_eq!(catalog.inbound("example.org"), None);
@@ -68,41 +68,48 @@ fn nothing_declared_relays_nothing() {
 }
 
 #[test]
-fn a_domain_takes_mail_for_its_tenant_and_sends_from_its_networks() {
-    let catalog = load(&[("a.yaml", GOOD)]).unwrap();
+fn domain_sets_inbound_tenant_and_outbound_networks() {
+    let catalog = load(&[("a.yaml", VALID_DOMAINS_YAML)]).unwrap();
     let inbound = catalog.inbound("shop.example").unwrap();
     assert_eq!((&*inbound.tenant, &*inbound.class), ("team-a", "default"));
 
     let principal = catalog
-        .outbound_for(ip("10.2.3.4"), Some("shop.example"))
+        .outbound_principal(ip("10.2.3.4"), Some("shop.example"))
         .unwrap();
     assert_eq!((&*principal.tenant, &*principal.class), ("team-a", "bulk"));
     assert!(
         catalog
-            .outbound_for(ip("10.2.3.4"), Some("hr.example"))
+            .outbound_principal(ip("10.2.3.4"), Some("hr.example"))
             .is_none(),
         "its network is 10.1/16"
     );
     assert!(
         catalog
-            .outbound_for(ip("192.0.2.1"), Some("shop.example"))
+            .outbound_principal(ip("192.0.2.1"), Some("shop.example"))
             .is_none()
     );
     assert!(
         catalog
-            .outbound_for(ip("::ffff:10.2.3.4"), Some("shop.example"))
+            .outbound_principal(ip("::ffff:10.2.3.4"), Some("shop.example"))
             .is_some(),
         "IPv4 in IPv6 form"
     );
     assert!(catalog.has_principal(ip("2001:db8::1")));
 
-    // The null sender goes with the most specific network.
+    // Mail with the null sender is attributed to the tenant whose network most specifically matches
+    // the client address.
     assert_eq!(
-        &*catalog.outbound_for(ip("10.1.0.1"), None).unwrap().tenant,
+        &*catalog
+            .outbound_principal(ip("10.1.0.1"), None)
+            .unwrap()
+            .tenant,
         "default"
     );
     assert_eq!(
-        &*catalog.outbound_for(ip("10.2.0.1"), None).unwrap().tenant,
+        &*catalog
+            .outbound_principal(ip("10.2.0.1"), None)
+            .unwrap()
+            .tenant,
         "team-a"
     );
 }
@@ -125,7 +132,7 @@ fn a_delivery_pool_may_send_over_ipv4_only() {
 #[test]
 fn routes_are_targets_then_smart_host_then_mx() {
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\nspec: {egress: {smartHost: {host: 192.0.2.9, port: 25}}}\n";
-    let catalog = load(&[("a.yaml", GOOD), ("pool.yaml", pool)]).unwrap();
+    let catalog = load(&[("a.yaml", VALID_DOMAINS_YAML), ("pool.yaml", pool)]).unwrap();
     let targets = [
         Target {
             host: Host::Name("mail.shop.example".into()),
@@ -174,24 +181,26 @@ fn routes_are_targets_then_smart_host_then_mx() {
         )
     );
     assert_eq!(
-        load(&[("a.yaml", GOOD)]).unwrap().route("else.example"),
+        load(&[("a.yaml", VALID_DOMAINS_YAML)])
+            .unwrap()
+            .route("else.example"),
         Route::Mx
     );
 }
 
 #[test]
-fn a_cluster_binds_networks_and_sets_retry() {
+fn cluster_restricts_networks_and_sets_retry_policy() {
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\nspec:\n  access: {networks: [10.1.0.0/16], allowedNamespaces: {from: All}, domainOwnership: Trust}\n  retry: {firstSeconds: 60, delayNoticeAfterHours: 0}\n  dns: {resolvers: [192.0.2.53, '[2001:db8::53]:5353']}\n  hostname: Mail.Example.org.\n";
-    let error = load(&[("a.yaml", GOOD), ("cluster.yaml", cluster)]).unwrap_err();
+    let error = load(&[("a.yaml", VALID_DOMAINS_YAML), ("cluster.yaml", cluster)]).unwrap_err();
     assert_eq!(
         error,
         "a.yaml, line 12 (RelayDomain team-a/shop): spec.outbound.networks[0]: `10.0.0.0/8` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster\n\
          a.yaml, line 12 (RelayDomain team-a/shop): spec.outbound.networks[1]: `2001:db8::/32` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster"
     );
     let catalog = load(&[("cluster.yaml", cluster)]).unwrap();
-    assert_eq!(catalog.retry().first.as_secs(), 60);
+    assert_eq!(catalog.retry().initial_delay.as_secs(), 60);
     assert_eq!(
-        catalog.retry().max.as_secs(),
+        catalog.retry().max_delay.as_secs(),
         14_400,
         "a default beside a set value"
     );
@@ -234,7 +243,7 @@ fn delivery_rules_restrict_and_redirect_recipients() {
 #[test]
 fn lmtp_target_has_port_zero_for_older_nodes() {
     let domain = |port: &str| {
-        domain_with(&format!(
+        domain_yaml(&format!(
             "{{domain: a.example, inbound: {{targets: [{{host: a.test, protocol: LMTP{port}}}]}}}}"
         ))
     };
@@ -255,11 +264,11 @@ fn lmtp_target_has_port_zero_for_older_nodes() {
 #[test]
 fn an_unknown_field_is_named_with_its_path() {
     assert_eq!(
-        refused("{domain: a.example, inbound: {targets: [{host: h.example, tsl: Off}]}}"),
+        domain_load_error("{domain: a.example, inbound: {targets: [{host: h.example, tsl: Off}]}}"),
         "d.yaml, line 4 (RelayDomain default/d): spec.inbound.targets[0].tsl: unknown field `tsl`; fields here are caSecretName, host, port, protocol, serviceRef, tls"
     );
     assert_eq!(
-        refused("{inbound: {}}"),
+        domain_load_error("{inbound: {}}"),
         "d.yaml, line 4 (RelayDomain default/d): spec: missing field `domain`"
     );
 }
@@ -297,15 +306,15 @@ fn invalid_values_suggest_a_fix() {
             "spec.inbound.targets[0]: `no host` is neither a host name nor an IP address",
         ),
     ] {
-        assert_eq!(refused(spec), format!("{at}{text}"));
+        assert_eq!(domain_load_error(spec), format!("{at}{text}"));
     }
 }
 
 #[test]
 fn a_domain_declared_twice_names_both_files() {
     let error = load(&[
-        ("b.yml", &domain_with("{domain: SHOP.example, inbound: {}}")),
-        ("a.yaml", GOOD),
+        ("b.yml", &domain_yaml("{domain: SHOP.example, inbound: {}}")),
+        ("a.yaml", VALID_DOMAINS_YAML),
     ])
     .unwrap_err();
     assert_eq!(
@@ -336,13 +345,18 @@ fn invalid_documents_do_not_stop_parsing() {
 
 #[test]
 fn leading_marker_and_empty_documents_are_ignored() {
-    let catalog = load(&[("a.yaml", &format!("# a comment\n---\n{GOOD}---\n"))]).unwrap();
-    assert_eq!(catalog.counts(), (2, 3));
+    let catalog = load(&[(
+        "a.yaml",
+        &format!("# a comment\n---\n{VALID_DOMAINS_YAML}---\n"),
+    )])
+    .unwrap();
+    assert_eq!(catalog.domain_and_network_counts(), (2, 3));
 }
 
-/// Mistaking a load balancer's address for a client's would give everyone its permissions.
+/// Checks how an EdgePool's settings determine the source of client IP addresses. Mistaking a load
+/// balancer's address for a client's would give every client the load balancer's permissions.
 #[test]
-fn a_pool_says_where_clients_addresses_come_from() {
+fn edge_pool_settings_determine_client_address_source() {
     let pool = |spec: &str| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: p}}\nspec: {{{spec}}}\n"

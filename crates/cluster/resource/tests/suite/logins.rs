@@ -1,15 +1,17 @@
-//! Settings of smart hosts: mechanisms, OAuth credentials and recipients per message.
+//! Tests for smart host settings: SASL mechanisms, OAuth credentials and recipients per message.
 
 use prost::Message;
 use resource::document::DomainBody;
-use resource::{Compiled, Documents, OAuthCredential, Route, SmartHost, compile_dir};
+use resource::{CompiledResources, Documents, OAuthCredential, Route, SmartHost, compile_dir};
 use sasl::Mechanism;
 use serde_json::{Value, json};
 
 use crate::definitions::create;
 
 /// Compiles resources given as kind, namespace and spec.
-pub fn compile(resources: &[(&str, &str, Value)]) -> Result<Compiled, resource::InvalidResources> {
+pub fn compile(
+    resources: &[(&str, &str, Value)],
+) -> Result<CompiledResources, resource::InvalidResources> {
     let files = resources
         .iter()
         .enumerate()
@@ -24,28 +26,28 @@ pub fn compile(resources: &[(&str, &str, Value)]) -> Result<Compiled, resource::
 }
 
 /// A RelayDomain's spec with one smart host.
-pub fn domain_with(host: Value) -> Value {
+pub fn domain_with_smart_host(host: Value) -> Value {
     json!({"domain": "shop.example", "outbound": {"smartHosts": [host]}})
 }
 
 /// A DeliveryPool's spec with one smart host.
-pub fn pool_with(host: Value) -> Value {
+pub fn pool_with_smart_host(host: Value) -> Value {
     json!({"egress": {"smartHost": host}})
 }
 
-/// A smart host with a login.
-pub fn host_with(auth: Value) -> Value {
+/// Returns the JSON spec of a smart host with the given `auth` settings.
+pub fn smart_host_with_auth(auth: Value) -> Value {
     json!({"host": "smtp.test", "auth": auth})
 }
 
-/// The `oauth` of a login.
+/// Returns the JSON for a smart host's `auth.oauth` field with the given credential type.
 pub fn oauth(credential: &str) -> Value {
     json!({"tokenURL": "https://login.test/token", "clientId": "app", "credential": credential})
 }
 
 /// Returns a RelayDomain's smart host after encoding and decoding.
-fn decoded(host: Value) -> SmartHost {
-    let compiled = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap();
+fn round_trip_smart_host(host: Value) -> SmartHost {
+    let compiled = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
     let catalog = compiled.catalog();
     match catalog.route_from("b.example", 0, "shop", Some("shop.example")) {
         Route::SmartHosts(hosts) => hosts[0].clone(),
@@ -60,9 +62,15 @@ fn every_mechanism_and_credential_reaches_the_nodes() {
         if mechanism.name().contains("OAUTH") {
             auth["oauth"] = oauth("ClientSecret");
         }
-        let host = host_with(auth);
-        assert_eq!(create("RelayDomain", domain_with(host.clone())), "");
-        assert_eq!(decoded(host).login.unwrap().mechanism, Some(mechanism));
+        let host = smart_host_with_auth(auth);
+        assert_eq!(
+            create("RelayDomain", domain_with_smart_host(host.clone())),
+            ""
+        );
+        assert_eq!(
+            round_trip_smart_host(host).login.unwrap().mechanism,
+            Some(mechanism)
+        );
     }
     for credential in [
         OAuthCredential::ClientSecret,
@@ -70,16 +78,19 @@ fn every_mechanism_and_credential_reaches_the_nodes() {
         OAuthCredential::Certificate,
     ] {
         let auth = json!({"secretName": "s", "oauth": oauth(&format!("{credential:?}"))});
-        let login = decoded(host_with(auth)).login.unwrap();
+        let login = round_trip_smart_host(smart_host_with_auth(auth))
+            .login
+            .unwrap();
         assert_eq!(login.mechanism, None);
         assert_eq!(login.oauth.unwrap().credential, credential);
     }
 }
 
 #[test]
-fn the_limits_of_a_preset_reach_the_nodes_and_a_written_one_wins() {
-    let ses =
-        |limits| decoded(json!({"host": "a.test", "provider": "AmazonSES", "limits": limits}));
+fn explicit_limit_overrides_provider_preset() {
+    let ses = |limits| {
+        round_trip_smart_host(json!({"host": "a.test", "provider": "AmazonSES", "limits": limits}))
+    };
     assert!(ses(json!({})).single_signature);
     assert_eq!(ses(json!({})).limits.recipients_per_message, Some(50));
     for (written, expected) in [(7, Some(7)), (0, None)] {
@@ -117,7 +128,7 @@ fn invalid_logins_are_rejected_in_files_and_by_api_server() {
             "auth.secretName: WorkloadIdentity needs no Secret",
         ),
     ] {
-        let spec = pool_with(host_with(auth));
+        let spec = pool_with_smart_host(smart_host_with_auth(auth));
         assert_ne!(create("DeliveryPool", spec.clone()), "", "{spec}");
         let invalid = compile(&[("DeliveryPool", "mail", spec)]).unwrap_err();
         assert!(invalid.to_string().contains(error), "{invalid}");
@@ -127,9 +138,15 @@ fn invalid_logins_are_rejected_in_files_and_by_api_server() {
 #[test]
 fn workload_identity_is_for_pools_only() {
     const REFUSAL: &str = "WorkloadIdentity is allowed only in a DeliveryPool";
-    let host = host_with(json!({"username": "a@shop.example", "oauth": oauth("WorkloadIdentity")}));
-    assert_eq!(create("DeliveryPool", pool_with(host.clone())), "");
-    let compiled = compile(&[("DeliveryPool", "mail", pool_with(host.clone()))]).unwrap();
+    let host = smart_host_with_auth(
+        json!({"username": "a@shop.example", "oauth": oauth("WorkloadIdentity")}),
+    );
+    assert_eq!(
+        create("DeliveryPool", pool_with_smart_host(host.clone())),
+        ""
+    );
+    let compiled =
+        compile(&[("DeliveryPool", "mail", pool_with_smart_host(host.clone()))]).unwrap();
     assert_eq!(
         &*compiled.smart_hosts[0].login.as_ref().unwrap().credential,
         "mail/"
@@ -137,13 +154,14 @@ fn workload_identity_is_for_pools_only() {
     assert!(compiled.credentials.is_empty());
     assert_eq!(compiled.catalog().credentials().count(), 0);
 
-    assert!(create("RelayDomain", domain_with(host.clone())).contains(REFUSAL));
-    let invalid = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap_err();
+    assert!(create("RelayDomain", domain_with_smart_host(host.clone())).contains(REFUSAL));
+    let invalid = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap_err();
     assert!(invalid.to_string().contains(REFUSAL), "{invalid}");
 
-    // Nodes refuse it too, whoever wrote the document.
-    let host = host_with(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
-    let mut compiled = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap();
+    // Nodes must also reject a RelayDomain document that uses WorkloadIdentity, in case it bypassed
+    // validation.
+    let host = smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
+    let mut compiled = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
     let document = compiled.documents.remove(0);
     let mut body = DomainBody::decode(&*document.body).unwrap();
     let host = &mut body.outbound.as_mut().unwrap().smart_hosts[0];

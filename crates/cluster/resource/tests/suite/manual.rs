@@ -1,18 +1,20 @@
-//! Every YAML snippet of the manual is valid beside the README's example.
+//! Checks that every YAML snippet in the manual is valid when combined with the README's example
+//! config.
 #![allow(clippy::disallowed_methods, reason = "the test reads the manual")]
 
 use std::fs;
 use std::path::Path;
 
 /// First lines of snippets that configure other programs.
-const FOREIGN: &[&str] = &["apiVersion: v1", "transport_socket:", "global:", "volumes:"];
+const NON_POSTROAD_SNIPPET_PREFIXES: &[&str] =
+    &["apiVersion: v1", "transport_socket:", "global:", "volumes:"];
 
 /// The domain that the manual's accounts page assumes.
 const ACCOUNTS_DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
     metadata: {name: shop, namespace: team-a}\nspec: {domain: shop.example, outbound: {}}\n";
 
 /// Wraps a YAML fragment in the resource that it belongs to.
-fn complete(fragment: &str) -> String {
+fn wrap_in_resource(fragment: &str) -> String {
     let head = "apiVersion: postroad.dev/v1alpha1\nmetadata: {name: snippet}";
     let nested = fragment.replace('\n', "\n    ");
     match fragment.split(':').next().unwrap_or_default() {
@@ -49,12 +51,16 @@ fn each_snippet_can_be_added_to_the_example() {
     for page in pages.chain([root.join("README.md")]) {
         for block in read(&page).split("```yaml\n").skip(1) {
             let block = block.split("```").next().unwrap();
-            let ours =
-                documents(block).filter(|one| !FOREIGN.iter().any(|line| one.starts_with(line)));
-            let mut all: Vec<String> = ours.map(complete).collect();
+            let ours = documents(block).filter(|one| {
+                !NON_POSTROAD_SNIPPET_PREFIXES
+                    .iter()
+                    .any(|line| one.starts_with(line))
+            });
+            let mut all: Vec<String> = ours.map(wrap_in_resource).collect();
             checked += all.len();
             let has = |kind: &str| all.iter().any(|one| one.contains(kind));
-            // A directory has one EdgePool, so the snippet's replaces the example's.
+            // A config directory may have only one EdgePool, so drop the example's EdgePool if the
+            // snippet has one.
             let (has_pool, has_account) = (has("kind: EdgePool"), has("kind: SubmissionAccount"));
             let kept = example.iter().flat_map(|file| documents(file));
             let kept = kept.filter(|one| !(has_pool && one.contains("kind: EdgePool")));

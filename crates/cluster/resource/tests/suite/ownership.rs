@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use resource::{
-    Access, AllowedNamespaces, Cluster, DomainClaim, DomainOwnership, InboundSpec, LabelSelector,
-    NamespacesFrom, OutboundSpec, Refusal, RelayDomainSpec, challenge, resolve_domain_claims,
+    Access, AllowedNamespaces, ClaimRejection, Cluster, DomainClaim, DomainOwnership, InboundSpec,
+    LabelSelector, NamespacesFrom, OutboundSpec, RelayDomainSpec, challenge_txt_value,
+    resolve_domain_claims,
 };
 
 fn domain(name: &str, networks: &[&str]) -> RelayDomainSpec {
@@ -35,7 +36,7 @@ fn access(from: NamespacesFrom, ownership: Option<DomainOwnership>) -> Access {
     }
 }
 
-struct Declared {
+struct TestClaim {
     namespace: &'static str,
     name: &'static str,
     created: i64,
@@ -44,13 +45,13 @@ struct Declared {
     proven: bool,
 }
 
-fn declared(
+fn test_claim(
     namespace: &'static str,
     name: &'static str,
     created: i64,
     spec: RelayDomainSpec,
-) -> Declared {
-    Declared {
+) -> TestClaim {
+    TestClaim {
         namespace,
         name,
         created,
@@ -60,7 +61,7 @@ fn declared(
     }
 }
 
-fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
+fn resolve_claims(access: &Access, all: &[TestClaim]) -> Vec<Result<(), ClaimRejection>> {
     let claims: Vec<DomainClaim<'_>> = all
         .iter()
         .map(|one| DomainClaim {
@@ -69,7 +70,7 @@ fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
             created: one.created,
             labels: &one.labels,
             spec: &one.spec,
-            proven: one.proven,
+            ownership_verified: one.proven,
         })
         .collect();
     resolve_domain_claims(
@@ -85,10 +86,10 @@ fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
 fn younger_claim_to_same_domain_is_rejected() {
     let access = access(NamespacesFrom::All, Some(DomainOwnership::Trust));
     let all = [
-        declared("thief", "gmail", 20, domain("shop.example", &[])),
-        declared("shop", "shop", 10, domain("SHOP.example", &["10.1.0.0/16"])),
+        test_claim("thief", "gmail", 20, domain("shop.example", &[])),
+        test_claim("shop", "shop", 10, domain("SHOP.example", &["10.1.0.0/16"])),
     ];
-    let judged = judged(&access, &all);
+    let judged = resolve_claims(&access, &all);
     let refused = judged[0].clone().unwrap_err();
     assert_eq!(refused.reason(), "DomainConflict");
     assert_eq!(
@@ -99,18 +100,18 @@ fn younger_claim_to_same_domain_is_rejected() {
 }
 
 #[test]
-fn a_network_outside_the_clusters_is_refused_and_still_holds_the_name() {
+fn claim_with_disallowed_network_still_reserves_domain() {
     let access = access(NamespacesFrom::All, Some(DomainOwnership::Trust));
     let all = [
-        declared(
+        test_claim(
             "a",
             "one",
             10,
             domain("shop.example", &["10.0.0.0/8", "192.0.2.0/24"]),
         ),
-        declared("b", "two", 20, domain("shop.example", &[])),
+        test_claim("b", "two", 20, domain("shop.example", &[])),
     ];
-    let judged = judged(&access, &all);
+    let judged = resolve_claims(&access, &all);
     let refused = judged[0].clone().unwrap_err();
     assert_eq!(
         (refused.reason(), refused.field()),
@@ -122,17 +123,17 @@ fn a_network_outside_the_clusters_is_refused_and_still_holds_the_name() {
 #[test]
 fn disallowed_or_unproven_claims_do_not_reserve_domain() {
     let all = [
-        declared("stranger", "x", 1, domain("shop.example", &[])),
-        declared("mail", "y", 2, domain("shop.example", &[])),
+        test_claim("stranger", "x", 1, domain("shop.example", &[])),
+        test_claim("mail", "y", 2, domain("shop.example", &[])),
     ];
-    let same = judged(&access(NamespacesFrom::Same, None), &all);
+    let same = resolve_claims(&access(NamespacesFrom::Same, None), &all);
     assert_eq!(same[0].clone().unwrap_err().reason(), "NamespaceNotAllowed");
     assert_eq!(same[1], Ok(()));
 
     // If all namespaces are allowed, ownership must be proven by default.
     let mut all = all;
     all[1].proven = true;
-    let dns = judged(&access(NamespacesFrom::All, None), &all);
+    let dns = resolve_claims(&access(NamespacesFrom::All, None), &all);
     let refused = dns[0].clone().unwrap_err();
     assert_eq!(refused.reason(), "OwnershipNotVerified");
     assert!(
@@ -144,27 +145,30 @@ fn disallowed_or_unproven_claims_do_not_reserve_domain() {
 
     let chosen = access(NamespacesFrom::Selector, Some(DomainOwnership::Trust));
     assert_eq!(
-        judged(&chosen, &all)[0].clone().unwrap_err().reason(),
+        resolve_claims(&chosen, &all)[0]
+            .clone()
+            .unwrap_err()
+            .reason(),
         "NamespaceNotAllowed"
     );
     all[0].labels.insert("mail".into(), "yes".into());
-    assert_eq!(judged(&chosen, &all)[0], Ok(()));
+    assert_eq!(resolve_claims(&chosen, &all)[0], Ok(()));
 }
 
 #[test]
 fn challenge_depends_on_cluster_namespace_and_domain() {
-    let one = challenge(&[1; 16], "a", "b.example");
+    let one = challenge_txt_value(&[1; 16], "a", "b.example");
     assert!(
         one.starts_with("postroad-challenge=") && one.len() == 51,
         "{one}"
     );
     let others = [
-        challenge(&[2; 16], "a", "b.example"),
-        challenge(&[1; 16], "b", "b.example"),
-        challenge(&[1; 16], "a", "c.example"),
+        challenge_txt_value(&[2; 16], "a", "b.example"),
+        challenge_txt_value(&[1; 16], "b", "b.example"),
+        challenge_txt_value(&[1; 16], "a", "c.example"),
     ];
     assert!(!others.contains(&one));
-    assert_eq!(one, challenge(&[1; 16], "a", "b.example"));
+    assert_eq!(one, challenge_txt_value(&[1; 16], "a", "b.example"));
 }
 
 proptest! {
@@ -180,13 +184,13 @@ proptest! {
         const DOMAINS: [&str; 3] = ["a.example", "b.example", "A.example"];
         let access = access(from, ownership);
         let mut seen = BTreeSet::new();
-        let mut all: Vec<Declared> = claims.into_iter()
+        let mut all: Vec<TestClaim> = claims.into_iter()
             .filter(|(namespace, name, ..)| seen.insert((*namespace, *name)))
             .map(|(namespace, name, created, of, outside, proven)| {
                 let networks: &[&str] = if outside { &["192.0.2.0/24"] } else { &["10.2.0.0/16"] };
-                Declared { proven, ..declared(NAMESPACES[namespace], NAMES[name], created, domain(DOMAINS[of], networks)) }
+                TestClaim { proven, ..test_claim(NAMESPACES[namespace], NAMES[name], created, domain(DOMAINS[of], networks)) }
             }).collect();
-        let answers = judged(&access, &all);
+        let answers = resolve_claims(&access, &all);
         let mut holders = BTreeMap::new();
         for (one, answer) in all.iter().zip(&answers) {
             let name = one.spec.domain.to_ascii_lowercase();
@@ -197,9 +201,10 @@ proptest! {
                 prop_assert!(!one.spec.outbound.as_ref().unwrap().networks.contains(&"192.0.2.0/24".to_owned()));
             }
         }
-        // A losing claim is younger than the holder, even if the holder's networks are invalid.
+        // A claim rejected for a conflict must be newer than the claim that holds the domain, even
+        // if the holder's networks are invalid.
         for (one, answer) in all.iter().zip(&answers) {
-            if let Err(Refusal::DomainConflict { holder, .. }) = answer {
+            if let Err(ClaimRejection::DomainConflict { holder, .. }) = answer {
                 let other = all.iter().find(|other| format!("{}/{}", other.namespace, other.name) == *holder).unwrap();
                 prop_assert!((other.created, other.namespace, other.name) < (one.created, one.namespace, one.name));
             }
@@ -208,7 +213,7 @@ proptest! {
         let length = all.len();
         all.rotate_left(seed as usize % length);
         all.swap(0, seed as usize / 7 % length);
-        let after: BTreeMap<_, _> = all.iter().zip(judged(&access, &all)).map(|(one, answer)| ((one.namespace, one.name), answer)).collect();
+        let after: BTreeMap<_, _> = all.iter().zip(resolve_claims(&access, &all)).map(|(one, answer)| ((one.namespace, one.name), answer)).collect();
         prop_assert_eq!(before, after);
     }
 }

@@ -6,12 +6,12 @@ use resource::document::{
 };
 use resource::pacing::{Pacing, ReplyAction, SharedLimits, TenantPacing};
 use resource::{
-    Catalog, Compiled, DeliveryPoolSpec, DocumentKey, DocumentKind, Documents, RelayClusterSpec,
-    Route, compile_dir,
+    Catalog, CompiledResources, DeliveryPoolSpec, DocumentKey, DocumentKind, Documents,
+    RelayClusterSpec, Route, compile_dir,
 };
 use serde_json::json;
 
-fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
+fn compile(kind: &str, spec: &str) -> Result<CompiledResources, String> {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: one}}\nspec: {spec}\n"
     );
@@ -19,7 +19,7 @@ fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
 }
 
 /// Compiles a RelayCluster's `spec.pacing` and returns the resulting pacing, or the errors.
-pub(crate) fn declared(pacing: &str) -> Result<Pacing, String> {
+pub(crate) fn compile_pacing(pacing: &str) -> Result<Pacing, String> {
     let compiled = compile("RelayCluster", &format!("{{pacing: {pacing}}}"))?;
     Ok(Pacing::clone(compiled.catalog().pacing()))
 }
@@ -33,18 +33,23 @@ fn limits(connections: u32, per_second: u32, per_hour: u32) -> SharedLimits {
 }
 
 fn provider_of<'a>(pacing: &'a Pacing, host: &str) -> Option<&'a str> {
-    pacing.provider_of(host).map(|provider| &*provider.name)
+    pacing
+        .provider_for_host(host)
+        .map(|provider| &*provider.name)
 }
 
 #[test]
-fn the_built_in_file_is_valid_and_holds_without_a_cluster() {
+fn built_in_providers_apply_without_a_relay_cluster() {
     let catalog = Catalog::default();
     let pacing = catalog.pacing();
     assert_eq!(provider_of(pacing, "aspmx.l.google.com"), Some("gmail"));
     for provider in pacing.providers() {
         assert!(!provider.limits_declared, "{}", provider.name);
         for suffix in &provider.mx {
-            assert_eq!(pacing.provider_of(&format!("mx1.{suffix}")), Some(provider));
+            assert_eq!(
+                pacing.provider_for_host(&format!("mx1.{suffix}")),
+                Some(provider)
+            );
         }
     }
     assert!(!pacing.rules().is_empty());
@@ -54,7 +59,7 @@ fn the_built_in_file_is_valid_and_holds_without_a_cluster() {
 
 #[test]
 fn a_host_belongs_to_the_longest_suffix_at_a_label_boundary() {
-    let pacing = declared(
+    let pacing = compile_pacing(
         "{providers: [{name: wide, mx: ['*.Host.Example.', .Bücher.example, host.example]}, {name: narrow, mx: [eu.host.example]}]}",
     )
     .unwrap();
@@ -81,8 +86,12 @@ fn written_fields_replace_those_of_a_built_in_provider() {
     let built_in = Pacing::default();
     let known = built_in.provider("gmail").unwrap();
     let gmail = |fields: &str| {
-        let pacing = declared(&format!("{{providers: [{{name: gmail, {fields}}}]}}")).unwrap();
-        pacing.provider_of("aspmx.l.google.com").unwrap().clone()
+        let pacing =
+            compile_pacing(&format!("{{providers: [{{name: gmail, {fields}}}]}}")).unwrap();
+        pacing
+            .provider_for_host("aspmx.l.google.com")
+            .unwrap()
+            .clone()
     };
     let slower = gmail("limits: {messagesPerSecond: 7}");
     let expected = SharedLimits {
@@ -99,17 +108,18 @@ fn written_fields_replace_those_of_a_built_in_provider() {
 }
 
 #[test]
-fn a_suffix_that_a_built_in_provider_gives_up_is_free() {
-    let pacing =
-        declared("{providers: [{name: own, mx: [google.com]}, {name: gmail, mx: [g.example]}]}")
-            .unwrap();
+fn mx_suffix_removed_from_built_in_provider_can_be_reused() {
+    let pacing = compile_pacing(
+        "{providers: [{name: own, mx: [google.com]}, {name: gmail, mx: [g.example]}]}",
+    )
+    .unwrap();
     assert_eq!(provider_of(&pacing, "aspmx.l.google.com"), Some("own"));
     assert_eq!(provider_of(&pacing, "mx.g.example"), Some("gmail"));
 }
 
 #[test]
 fn a_tenant_has_weight_one_and_no_limit_unless_declared() {
-    let pacing = declared(
+    let pacing = compile_pacing(
         "{tenants: [{name: shop, weight: 3, limits: {connections: 10, messagesPerSecond: 50, messagesPerHour: 100000}}, {name: club}]}",
     )
     .unwrap();
@@ -123,7 +133,7 @@ fn a_tenant_has_weight_one_and_no_limit_unless_declared() {
 }
 
 #[test]
-fn faults_name_their_field_and_what_to_write() {
+fn pacing_errors_name_the_field_and_suggest_a_fix() {
     for (pacing, expected) in [
         (
             "{providers: [{name: gmial}]}",
@@ -170,7 +180,7 @@ fn faults_name_their_field_and_what_to_write() {
             "replies[1].name: `a` is in this list twice",
         ),
     ] {
-        let error_text = declared(pacing).expect_err(pacing);
+        let error_text = compile_pacing(pacing).expect_err(pacing);
         assert!(
             error_text.contains(&format!("spec.pacing.{expected}")),
             "{error_text}"
@@ -183,7 +193,7 @@ fn lists_and_the_document_are_bounded() {
     let tenants = |count: usize, width: usize| {
         let all = (0..count).map(|n| format!("{{name: t{n:0width$}}}"));
         let all: Vec<String> = all.collect();
-        declared(&format!("{{tenants: [{}]}}", all.join(", ")))
+        compile_pacing(&format!("{{tenants: [{}]}}", all.join(", ")))
     };
     assert_eq!(tenants(512, 20).unwrap().tenants().count(), 512);
     let error_text = tenants(513, 20).unwrap_err();
@@ -199,12 +209,13 @@ fn lists_and_the_document_are_bounded() {
 }
 
 #[test]
-fn a_pool_has_its_name_and_limits_from_a_file_or_from_the_queue() {
+fn pool_name_and_limits_load_from_file_or_queue() {
     let spec = "{poolLimits: {connections: 100, messagesPerSecond: 0, messagesPerHour: 50000}}";
     let compiled = compile("DeliveryPool", spec).unwrap();
     let expected = ("one", limits(100, 0, 50_000));
     assert_eq!(compiled.catalog().pool_limits(), expected);
-    // On Kubernetes a node reads its pool from a file, and the rest from the queue.
+    // On Kubernetes, a node reads its DeliveryPool from a file and all other config from the queue.
+    // Check both sources.
     let mut documents = Documents::default();
     let with_file = documents.catalog(&compiled.catalog());
     assert_eq!(with_file.pool_limits(), expected);
@@ -225,7 +236,7 @@ fn a_pool_has_its_name_and_limits_from_a_file_or_from_the_queue() {
 }
 
 #[test]
-fn a_smart_host_has_limits_for_the_second_and_the_hour() {
+fn smart_host_supports_per_second_and_per_hour_limits() {
     let domain = |limits: &str| {
         let host = format!("{{host: a.test, limits: {limits}}}");
         let spec = format!("{{domain: a.example, outbound: {{smartHosts: [{host}]}}}}");
@@ -253,13 +264,14 @@ fn a_smart_host_has_limits_for_the_second_and_the_hour() {
     );
 }
 
-/// Otherwise an upgrade would change documents and the files of pods, and older programs would
-/// refuse these files.
+/// Unset pacing fields must not be serialized. Otherwise an upgrade would change the config
+/// documents and the pods' config files, and older versions would reject those files.
 #[test]
 fn absent_fields_are_not_serialized() {
     for spec in ["{}", "{pacing: {providers: [], builtInReplies: Enabled}}"] {
         let compiled = compile("RelayCluster", spec).unwrap();
-        // Only `retry`: 300 s, 14,400 s, 120 h, 4 h.
+        // The expected protobuf body holds only the `retry` defaults: 300 s, 14,400 s, 120 h and 4
+        // h.
         let expected: [u8; 12] = [18, 10, 8, 172, 2, 16, 192, 112, 24, 120, 32, 4];
         assert_eq!(compiled.documents[0].body[..], expected[..], "{spec}");
     }
@@ -301,7 +313,9 @@ fn unknown_providers_and_actions_are_tolerated() {
     let catalog = documents.catalog(&Catalog::default());
     let pacing = catalog.pacing();
     assert_eq!(provider_of(pacing, "aspmx.l.google.com"), Some("a"));
-    let action = pacing.rule(None, 550, None, "").map(|rule| rule.action);
+    let action = pacing
+        .matching_rule(None, 550, None, "")
+        .map(|rule| rule.action);
     assert_eq!(action, Some(ReplyAction::RetryLater));
 }
 

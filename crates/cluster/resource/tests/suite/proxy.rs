@@ -1,4 +1,4 @@
-//! `egress.proxy` of a DeliveryPool.
+//! Tests for a DeliveryPool's `egress.proxy` setting.
 
 use serde_json::json;
 

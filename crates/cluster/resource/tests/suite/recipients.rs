@@ -20,7 +20,7 @@ fn accepts(catalog: &Catalog, address: &str) -> bool {
 }
 
 #[test]
-fn a_list_has_addresses_and_local_parts_in_any_letter_case() {
+fn recipient_list_matches_case_insensitively() {
     let list = "{recipients: {mode: List, list: [Ann, Bob@Shop.Example, Jürgen, '\"j doe\"']}}";
     let (_, catalog) = compile("shop.example", list).unwrap();
     for (address, taken) in [
@@ -39,7 +39,7 @@ fn a_list_has_addresses_and_local_parts_in_any_letter_case() {
 }
 
 #[test]
-fn the_list_of_a_wildcard_holds_in_all_its_domains() {
+fn wildcard_recipient_list_applies_to_all_subdomains() {
     let list = "{targets: [{host: 192.0.2.1}], recipients: {mode: List, list: [ann, bob@eu.shop.example]}}";
     let (_, catalog) = compile("*.shop.example", list).unwrap();
     for (address, taken) in [

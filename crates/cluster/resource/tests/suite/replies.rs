@@ -1,28 +1,32 @@
-//! Reply rules: which replies match the built-in and the declared ones.
+//! Tests for which SMTP replies match the built-in and user-declared reply rules.
 
 use message::{EnhancedCode, ReplyParser};
 use proptest::prelude::*;
 use resource::pacing::{Pacing, ReplyAction};
 
-use crate::pacing::declared;
+use crate::pacing::compile_pacing;
 
 /// Lines of provider, expected rule and reply, with tabs between them and `-` for none.
 const SAMPLES: &str = include_str!("../../src/pacing/replies.txt");
 
-/// Compiles these rules without the built-in ones.
-fn only(rules: &str) -> Result<Pacing, String> {
-    declared(&format!("{{builtInReplies: off, replies: [{rules}]}}"))
+/// Compiles the given reply rules with the built-in rules disabled.
+fn compile_custom_rules(rules: &str) -> Result<Pacing, String> {
+    compile_pacing(&format!("{{builtInReplies: off, replies: [{rules}]}}"))
 }
 
 /// Returns the name of the rule that matches a single-line reply.
-fn rule<'a>(pacing: &'a Pacing, provider: Option<&str>, line: &str) -> Option<&'a str> {
+fn matching_rule_name<'a>(
+    pacing: &'a Pacing,
+    provider: Option<&str>,
+    line: &str,
+) -> Option<&'a str> {
     let reply = ReplyParser::default().push(line.as_bytes());
     let reply = reply.expect(line).expect(line);
-    let rule = pacing.rule(provider, reply.code, reply.enhanced, &reply.text);
+    let rule = pacing.matching_rule(provider, reply.code, reply.enhanced, &reply.text);
     rule.map(|rule| &*rule.name)
 }
 
-fn named(column: &str) -> Option<&str> {
+fn optional_column(column: &str) -> Option<&str> {
     (column != "-").then_some(column)
 }
 
@@ -38,11 +42,11 @@ fn each_sample_matches_its_built_in_rule() {
         let [provider, expected, reply] = columns[..] else {
             panic!("three columns with tabs between them: {line}");
         };
-        let provider = named(provider);
+        let provider = optional_column(provider);
         let is_known = provider.is_none_or(|name| pacing.provider(name).is_some());
         assert!(is_known, "unknown provider: {line}");
-        let found = rule(&pacing, provider, reply);
-        if found != named(expected) {
+        let found = matching_rule_name(&pacing, provider, reply);
+        if found != optional_column(expected) {
             wrong.push(format!("{found:?} matches {line}"));
         }
         samples += 1;
@@ -52,7 +56,7 @@ fn each_sample_matches_its_built_in_rule() {
 
 #[test]
 fn first_fully_matching_rule_wins() {
-    let pacing = only(
+    let pacing = compile_custom_rules(
         "{name: all, provider: gmail, codes: [421], enhanced: [4.7.28], text: [Unusual Rate, too fast], action: PauseProvider}, \
          {name: policy, enhanced: ['*.7.*'], action: SlowDown}, \
          {name: codes, codes: [45X, 5x2], action: RetryLater}, \
@@ -76,7 +80,11 @@ fn first_fully_matching_rule_wins() {
         (Some("yahoo"), "250 2.7.0 ok", None),
         (Some("yahoo"), "354 go on", None),
     ] {
-        assert_eq!(rule(&pacing, provider, line), expected, "{line}");
+        assert_eq!(
+            matching_rule_name(&pacing, provider, line),
+            expected,
+            "{line}"
+        );
     }
 }
 
@@ -85,11 +93,11 @@ fn declared_rules_come_first_and_replace_built_in_ones_by_name() {
     let built_in = Pacing::default();
     let (last, others) = built_in.rules().split_last().unwrap();
     let own = format!("{{name: {}, codes: [499], action: Return}}", last.name);
-    let pacing = declared(&format!("{{replies: [{own}]}}")).unwrap();
+    let pacing = compile_pacing(&format!("{{replies: [{own}]}}")).unwrap();
     let (first, rest) = pacing.rules().split_first().unwrap();
     assert_eq!((first.action, first.built_in), (ReplyAction::Return, false));
     assert_eq!(rest, others);
-    assert_eq!(only(&own).unwrap().rules().len(), 1);
+    assert_eq!(compile_custom_rules(&own).unwrap().rules().len(), 1);
 }
 
 #[test]
@@ -104,15 +112,17 @@ fn each_action_reaches_nodes_with_its_pause() {
         ("Return", ReplyAction::Return, 0),
         ("Suppress", ReplyAction::Suppress, 0),
     ] {
-        let pacing = only(&format!("{{name: a, codes: [4xx], action: {written}}}")).unwrap();
-        let found = pacing.rule(None, 421, None, "").unwrap();
+        let pacing =
+            compile_custom_rules(&format!("{{name: a, codes: [4xx], action: {written}}}")).unwrap();
+        let found = pacing.matching_rule(None, 421, None, "").unwrap();
         assert_eq!((found.action, found.pause.as_secs()), (action, seconds));
     }
 }
 
 #[test]
 fn phrases_are_found_across_lines_and_never_in_addresses() {
-    let pacing = only("{name: a, text: [throttl, 'too  fast'], action: SlowDown}").unwrap();
+    let pacing =
+        compile_custom_rules("{name: a, text: [throttl, 'too  fast'], action: SlowDown}").unwrap();
     let padded = |length: usize, end: &str| format!("{} {end}", "x".repeat(length - 1));
     for (text, matches) in [
         ("you send too\nfast", true),
@@ -133,7 +143,7 @@ fn phrases_are_found_across_lines_and_never_in_addresses() {
         (padded(4096 - 8, "throttle@x.example").as_str(), false),
         (padded(4096 - 1, "ü throttl").as_str(), false),
     ] {
-        let found = pacing.rule(None, 450, None, text);
+        let found = pacing.matching_rule(None, 450, None, text);
         assert_eq!(found.is_some(), matches, "{text}");
     }
 }
@@ -154,7 +164,11 @@ fn host_names_and_urls_match_no_rule() {
         "listed: x.example:8080/throttle",
         "listed: throttle[.]example",
     ] {
-        assert_eq!(rule(&pacing, None, &format!("450 {text}")), None, "{text}");
+        assert_eq!(
+            matching_rule_name(&pacing, None, &format!("450 {text}")),
+            None,
+            "{text}"
+        );
     }
     for text in [
         "fullthrottle.example: throttled.",
@@ -164,20 +178,20 @@ fn host_names_and_urls_match_no_rule() {
         "throttled,https://x.example/help",
         "192.0.2.1 throttled/deferred",
     ] {
-        let found = rule(&pacing, None, &format!("450 {text}"));
+        let found = matching_rule_name(&pacing, None, &format!("450 {text}"));
         assert_eq!(found, Some("too-fast"), "{text}");
     }
 }
 
 #[test]
 fn hostname_phrase_matches_unless_echoed_from_envelope() {
-    let pacing = only("{name: a, text: [spamhaus.org], action: SlowDown}").unwrap();
+    let pacing = compile_custom_rules("{name: a, text: [spamhaus.org], action: SlowDown}").unwrap();
     let text = "listed at zen.spamhaus.org";
-    assert!(pacing.rule(None, 450, None, text).is_some());
+    assert!(pacing.matching_rule(None, 450, None, text).is_some());
     let names = pacing.echoed_names(["ann@zen.spamhaus.org"]);
     assert!(
         pacing
-            .rule_ignoring(&names, None, 450, None, text)
+            .matching_rule_ignoring(&names, None, 450, None, text)
             .is_none()
     );
 }
@@ -201,18 +215,18 @@ fn echoed_names_neither_match_rules_nor_hide_matches() {
         ("spf@x.example", "rate limited: SPF failed", None),
     ] {
         let names = pacing.echoed_names([name]);
-        let found = pacing.rule_ignoring(&names, None, 450, None, text);
+        let found = pacing.matching_rule_ignoring(&names, None, 450, None, text);
         assert_eq!(found.map(|rule| &*rule.name), expected, "{name}: {text}");
     }
 }
 
 #[test]
-fn a_local_part_cannot_turn_a_senders_pause_into_a_providers() {
+fn local_part_cannot_escalate_sender_pause_to_provider() {
     let pacing = Pacing::default();
     let text = "unusual rate of mail from your DKIM domain";
     let action = |sender: &str| {
         let (names, enhanced) = (pacing.echoed_names([sender]), EnhancedCode::parse("4.7.28"));
-        let found = pacing.rule_ignoring(&names, Some("gmail"), 421, enhanced, text);
+        let found = pacing.matching_rule_ignoring(&names, Some("gmail"), 421, enhanced, text);
         found.map(|rule| rule.action)
     };
     assert_eq!(action("ann@x.example"), Some(ReplyAction::PauseSender));
@@ -236,8 +250,8 @@ fn invalid_rule_is_rejected() {
         ("text: [a@x.example]", "text[0]: `a@x.example` can never"),
         ("pauseSeconds: 0", "pauseSeconds: 0 is out of bounds"),
     ] {
-        let error_text =
-            only(&format!("{{name: a, action: SlowDown, {fields}}}")).expect_err(fields);
+        let error_text = compile_custom_rules(&format!("{{name: a, action: SlowDown, {fields}}}"))
+            .expect_err(fields);
         let expected = format!("spec.pacing.replies[0].{expected}");
         assert!(error_text.contains(&expected), "{error_text}");
     }
@@ -247,7 +261,8 @@ fn invalid_rule_is_rejected() {
         ("RetryLater, pauseSeconds: 5", "RetryLater has no pause"),
         ("Wait", "write SlowDown, FewerConnections, PauseProvider"),
     ] {
-        let error_text = only(&format!("{{name: a, action: {action}}}")).expect_err(action);
+        let error_text =
+            compile_custom_rules(&format!("{{name: a, action: {action}}}")).expect_err(action);
         assert!(error_text.contains(expected), "{error_text}");
     }
 }
@@ -255,18 +270,21 @@ fn invalid_rule_is_rejected() {
 #[test]
 fn a_rule_may_name_a_declared_provider() {
     let both = "{providers: [{name: own, mx: [own.example]}], replies: [{name: a, provider: own, action: SlowDown}]}";
-    let pacing = declared(both).unwrap();
-    assert_eq!(rule(&pacing, Some("own"), "421 later"), Some("a"));
+    let pacing = compile_pacing(both).unwrap();
+    assert_eq!(
+        matching_rule_name(&pacing, Some("own"), "421 later"),
+        Some("a")
+    );
 }
 
 proptest! {
     #[test]
-    fn no_text_around_an_address_makes_its_words_match(
+    fn words_inside_an_address_never_match_a_rule(
         before in "[a@<>\"\\\\ .İü\n]{0,12}",
         after in "[a@<>\"\\\\ .İü\n]{0,12}",
     ) {
-        let pacing = only("{name: a, text: [throttle], action: SlowDown}").unwrap();
+        let pacing = compile_custom_rules("{name: a, text: [throttle], action: SlowDown}").unwrap();
         let text = format!("{before} throttle@throttle.example {after}");
-        prop_assert!(pacing.rule(None, 450, None, &text).is_none());
+        prop_assert!(pacing.matching_rule(None, 450, None, &text).is_none());
     }
 }

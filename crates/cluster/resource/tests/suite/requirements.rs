@@ -5,7 +5,9 @@ use resource::document::ClusterBody;
 use resource::{DeliveryPoolSpec, Requirement, encode, pool_for_older_nodes};
 use serde_json::{Value, json};
 
-use crate::logins::{compile, domain_with, host_with, oauth, pool_with};
+use crate::logins::{
+    compile, domain_with_smart_host, oauth, pool_with_smart_host, smart_host_with_auth,
+};
 
 fn requirement(kind: &str, spec: Value) -> Option<Requirement> {
     let compiled = compile(&[(kind, "shop", spec)]).unwrap();
@@ -47,20 +49,20 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
         ),
         (
             "mechanism",
-            host_with(json!({"secretName": "s", "mechanism": "LOGIN"})),
+            smart_host_with_auth(json!({"secretName": "s", "mechanism": "LOGIN"})),
         ),
         (
             "credential",
-            host_with(json!({"secretName": "s", "oauth": oauth("RefreshToken")})),
+            smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("RefreshToken")})),
         ),
     ] {
-        cases.push(("RelayDomain", field, domain_with(host.clone())));
+        cases.push(("RelayDomain", field, domain_with_smart_host(host.clone())));
         cases.push((
             "DeliveryPool",
             field,
             json!({"egress": {"smartHosts": [host]}}),
         ));
-        cases.push(("DeliveryPool", field, pool_with(host)));
+        cases.push(("DeliveryPool", field, pool_with_smart_host(host)));
     }
     for (kind, field, spec) in cases {
         let needs = requirement(kind, spec.clone()).unwrap_or_else(|| panic!("{spec}"));
@@ -75,11 +77,17 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
 
 #[test]
 fn presets_and_defaults_need_no_newer_nodes() {
-    let mut host = host_with(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
+    let mut host = smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
     host["provider"] = json!("AmazonSES");
-    assert_eq!(requirement("RelayDomain", domain_with(host.clone())), None);
-    assert_eq!(requirement("DeliveryPool", pool_with(host.clone())), None);
-    let spec: DeliveryPoolSpec = serde_json::from_value(pool_with(host)).unwrap();
+    assert_eq!(
+        requirement("RelayDomain", domain_with_smart_host(host.clone())),
+        None
+    );
+    assert_eq!(
+        requirement("DeliveryPool", pool_with_smart_host(host.clone())),
+        None
+    );
+    let spec: DeliveryPoolSpec = serde_json::from_value(pool_with_smart_host(host)).unwrap();
     assert_eq!(pool_for_older_nodes(&spec), spec);
     assert!(!json!(spec).to_string().contains("credential"));
 }
@@ -90,7 +98,8 @@ fn older_nodes_wait_instead_of_logging_in_with_the_wrong_credential() {
         json!({"secretName": "s", "oauth": oauth("RefreshToken")}),
         json!({"username": "a@shop.example", "oauth": oauth("WorkloadIdentity")}),
     ] {
-        let spec = serde_json::from_value(pool_with(host_with(auth))).unwrap();
+        let spec =
+            serde_json::from_value(pool_with_smart_host(smart_host_with_auth(auth))).unwrap();
         let (_, hosts) = encode::delivery_pool("mail", &pool_for_older_nodes(&spec)).unwrap();
         let login = hosts[0].login.as_ref().unwrap();
         assert_eq!(&*login.credential, "mail/needs_a_newer_node");
@@ -98,7 +107,7 @@ fn older_nodes_wait_instead_of_logging_in_with_the_wrong_credential() {
 }
 
 #[test]
-fn catch_needs_level_3_and_leaves_older_nodes_nobody_to_deliver_to() {
+fn catch_needs_level_3_and_blocks_delivery_on_older_nodes() {
     let mut spec = json!({"delivery": {"catch": {"host": "inbox.test"}}});
     let needs = requirement("RelayCluster", spec.clone()).unwrap();
     assert_eq!((&*needs.field, needs.feature_level), ("delivery.catch", 3));

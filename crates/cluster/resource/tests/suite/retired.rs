@@ -8,7 +8,7 @@ use resource::{
 };
 
 /// Returns the YAML of a RelayDomain.
-fn text(namespace: &str, name: &str, spec: &str) -> String {
+fn domain_yaml(namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
     )
@@ -17,12 +17,12 @@ fn text(namespace: &str, name: &str, spec: &str) -> String {
 const SHOP: &str = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.7}]}, outbound: {networks: [10.0.0.0/8]}}";
 
 fn document(namespace: &str, name: &str, spec: &str) -> Document {
-    let files = vec![("a.yaml".to_owned(), text(namespace, name, spec))];
+    let files = vec![("a.yaml".to_owned(), domain_yaml(namespace, name, spec))];
     let compiled = compile_dir(files).expect("good");
     compiled.documents.into_iter().next().expect("one")
 }
 
-fn retired(document: &Document) -> Document {
+fn retired_document(document: &Document) -> Document {
     let retired = retire(document.key.clone(), 1, &document.body, 7).expect("it is read");
     assert_eq!(
         (retired.domain.as_str(), retired.since_ms),
@@ -31,14 +31,15 @@ fn retired(document: &Document) -> Document {
     retired.document
 }
 
-fn take(documents: &mut Documents, all: &[&Document]) -> Catalog {
+fn apply_documents(documents: &mut Documents, all: &[&Document]) -> Catalog {
     let all = all.iter().map(|one| (one.key.clone(), one.body.clone()));
     let rejected = documents.apply_changes(all, []);
     assert!(rejected.is_empty(), "{rejected:?}");
     documents.catalog(&Catalog::default())
 }
 
-/// Returns the first target for mail accepted before any retirement.
+/// Returns the host of the first inbound target for mail to `domain` that was accepted before the
+/// domain was removed.
 fn target(catalog: &Catalog, domain: &str) -> Option<String> {
     match catalog.route_at(domain, 1) {
         Route::Targets(targets) => Some(targets[0].host.to_string()),
@@ -46,18 +47,19 @@ fn target(catalog: &Catalog, domain: &str) -> Option<String> {
     }
 }
 
-/// Without its route, queued mail would follow the domain's MX records, loop back to the relay and
-/// bounce.
+/// A retired (removed) domain accepts no new mail, but keeps its route and DKIM keys for queued
+/// mail. Without the route, that mail would follow the domain's MX records, loop back to the relay
+/// and bounce.
 #[test]
 fn retired_domain_only_routes_and_signs_queued_mail() {
     let live = document("a", "shop", SHOP);
     let mut documents = Documents::default();
     let client = "10.0.0.1".parse().expect("an address");
-    let catalog = take(&mut documents, &[&live]);
+    let catalog = apply_documents(&mut documents, &[&live]);
     assert!(catalog.inbound("shop.example").is_some() && catalog.has_principal(client));
     let signed = catalog.dkim().to_vec();
 
-    let catalog = take(&mut documents, &[&retired(&live)]);
+    let catalog = apply_documents(&mut documents, &[&retired_document(&live)]);
     assert!(catalog.relays_nothing() && !catalog.has_principal(client));
     assert_eq!(catalog.inbound("shop.example"), None);
     assert_eq!(
@@ -79,7 +81,8 @@ fn retired_domain_only_routes_and_signs_queued_mail() {
     );
 }
 
-/// A RelayDomain's document as decoded by versions without retirement support.
+/// A RelayDomain's config document as decoded by versions that do not support retired (removed)
+/// domains.
 #[derive(Clone, PartialEq, prost::Message)]
 struct LegacyDomainBody {
     #[prost(string, tag = "1")]
@@ -94,7 +97,7 @@ struct LegacyDomainBody {
 
 #[test]
 fn older_node_accepts_no_mail_for_retired_domain() {
-    let document = retired(&document("a", "shop", SHOP));
+    let document = retired_document(&document("a", "shop", SHOP));
     let body = LegacyDomainBody::decode(&*document.body).expect("it is read");
     assert_eq!((body.inbound, body.outbound), (None, None));
     assert_eq!(
@@ -118,10 +121,10 @@ fn older_node_accepts_no_mail_for_retired_domain() {
 fn redeclared_domain_takes_precedence_over_retired() {
     let former = document("a", "shop", SHOP);
     let mut documents = Documents::default();
-    take(&mut documents, &[&former]);
+    apply_documents(&mut documents, &[&former]);
     let next = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.8}]}}";
     let next = document("b", "store", next);
-    let catalog = take(&mut documents, &[&retired(&former), &next]);
+    let catalog = apply_documents(&mut documents, &[&retired_document(&former), &next]);
     assert_eq!(
         target(&catalog, "shop.example").as_deref(),
         Some("192.0.2.8")
@@ -133,27 +136,27 @@ fn redeclared_domain_takes_precedence_over_retired() {
     assert_eq!(&*catalog.dkim()[0].tenant, "a", "its mail is still signed");
     // The same resource is declared again, with signing off.
     let back = "{domain: store.example, outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Off'}}}";
-    let catalog = take(&mut documents, &[&document("a", "shop", back)]);
+    let catalog = apply_documents(&mut documents, &[&document("a", "shop", back)]);
     assert!(catalog.dkim().is_empty());
 }
 
 #[test]
-fn a_key_stays_with_the_domain_whose_name_fits_best() {
+fn dkim_key_belongs_to_domain_with_longest_name_prefix() {
     let key = |kind, name: &str| DocumentKey::new(kind, "a", name);
     let domains = ["shop", "shop-eu"].map(|name| key(DocumentKind::RelayDomain, name));
-    let of = |name: &str| {
+    let domain_for_key = |name: &str| {
         let key = key(DocumentKind::DkimKey, name);
         domain_of_key(&key, &domains).map(|domain| domain.name.as_str())
     };
-    assert_eq!(of("shop-pr20260101a"), Some("shop"));
-    assert_eq!(of("shop-eu-pr20260101a"), Some("shop-eu"));
-    assert_eq!(of("shopping-pr20260101a"), None);
+    assert_eq!(domain_for_key("shop-pr20260101a"), Some("shop"));
+    assert_eq!(domain_for_key("shop-eu-pr20260101a"), Some("shop-eu"));
+    assert_eq!(domain_for_key("shopping-pr20260101a"), None);
 }
 
 #[test]
 fn domain_removed_from_directory_keeps_its_route() {
     let load = |spec: &str| {
-        let files = vec![("a.yaml".to_owned(), text("default", "d", spec))];
+        let files = vec![("a.yaml".to_owned(), domain_yaml("default", "d", spec))];
         load_dir(files).expect("good")
     };
     let first = load(SHOP);

@@ -1,16 +1,16 @@
-//! EventSinks, return paths, and the settings of history.
+//! Tests for EventSinks (webhooks), return paths and event history settings.
 
 use std::collections::BTreeMap;
 
 use resource::seal::{SealingKey, SealingKeys};
 use resource::{
-    Access, Audience, Cluster, Compiled, Documents, DomainClaim, RelayDomainSpec, SinkSecrets,
-    compile_dir, resolve_domain_claims,
+    Access, Audience, Cluster, CompiledResources, Documents, DomainClaim, RelayDomainSpec,
+    SinkSecrets, compile_dir, resolve_domain_claims,
 };
 use serde_json::{Value, json};
 
 /// Compiles resources that are given as kind, namespace and spec.
-fn compile(all: &[(&str, &str, Value)]) -> Result<Compiled, String> {
+fn compile(all: &[(&str, &str, Value)]) -> Result<CompiledResources, String> {
     let files = all.iter().enumerate().map(|(n, (kind, namespace, spec))| {
         let text = format!("apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: r{n}, namespace: {namespace}}}\nspec: {spec}\n");
         (format!("{n}.yaml"), text)
@@ -43,7 +43,7 @@ fn encoding_is_unchanged_without_history_fields() {
 }
 
 #[test]
-fn zero_and_false_reach_the_catalog() {
+fn explicit_zero_and_false_settings_are_preserved() {
     let spec = json!({"events": {"days": 0}, "suppression": {"automatic": false}, "access": {"sinkNetworks": ["10.0.0.0/8"]}});
     let catalog = compile(&[("RelayCluster", "t", spec)]).unwrap().catalog();
     assert_eq!(
@@ -55,7 +55,7 @@ fn zero_and_false_reach_the_catalog() {
 }
 
 #[test]
-fn a_wrong_sink_is_refused_with_its_field() {
+fn invalid_event_sink_error_names_the_field() {
     for (field, value) in [
         ("url", json!("a.example")),
         ("url", json!("https://ann:hunter2@a.example")),
@@ -97,7 +97,7 @@ fn a_wrong_sink_is_refused_with_its_field() {
 }
 
 #[test]
-fn a_secret_is_read_as_saved_and_opens_only_for_its_sink() {
+fn sink_secret_is_decoded_and_decrypts_only_for_its_sink() {
     let read = |current: &[u8]| SinkSecrets::read([Some(current), None, None]);
     let secrets = read(&[b'a'; 24]).unwrap();
     let text = format!("\u{feff}whsec_{} \r\n", "YWFh".repeat(8));
@@ -172,7 +172,7 @@ fn a_return_path_domain_belongs_to_its_tenant() {
             created: 0,
             labels: &labels,
             spec: &spec,
-            proven: false,
+            ownership_verified: false,
         };
         assert_eq!(
             resolve_domain_claims(

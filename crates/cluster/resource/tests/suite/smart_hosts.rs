@@ -5,13 +5,13 @@ use resource::document::{DomainBody, KeyBody};
 use resource::encode::{DkimKeyInfo, ResourceId, credential, dkim_key};
 use resource::seal::{SealContext, SealingKey};
 use resource::{
-    Catalog, Compiled, DkimAlgorithm, Document, DocumentKind, Documents, Route, TlsPolicy,
+    Catalog, CompiledResources, DkimAlgorithm, Document, DocumentKind, Documents, Route, TlsPolicy,
     compile_dir, retire,
 };
 
 const POOL: &str = "---\napiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out, namespace: mail}\nspec: {egress: EGRESS}\n";
 
-fn compile(text: &str) -> Result<Compiled, String> {
+fn compile(text: &str) -> Result<CompiledResources, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled.map_err(|error| error.to_string())
 }
@@ -38,12 +38,12 @@ fn hosts(route: Route) -> Vec<String> {
     }
 }
 
-const OWN: &str = "{domain: shop.example, outbound: {smartHosts: [{host: one.test, auth: {secretName: one}}, {host: two.test}]}}";
+const DOMAIN_WITH_SMART_HOSTS: &str = "{domain: shop.example, outbound: {smartHosts: [{host: one.test, auth: {secretName: one}}, {host: two.test}]}}";
 
 #[test]
-fn mail_goes_by_its_senders_smart_hosts_then_the_pools_then_mx() {
+fn route_prefers_sender_smart_hosts_then_pool_then_mx() {
     let text = pool("{smartHosts: [{host: a.test}, {host: b.test}]}")
-        + &domain("shop", "shop", OWN)
+        + &domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
         + &domain("shop", "plain", "{domain: plain.example, outbound: {}}")
         + &domain(
             "shop",
@@ -90,18 +90,20 @@ fn mail_goes_by_its_senders_smart_hosts_then_the_pools_then_mx() {
         hosts(catalog.route_at("else.test", 1)),
         ["a.test", "b.test"]
     );
-    let without = compile(&domain("shop", "shop", OWN)).unwrap().catalog();
+    let without = compile(&domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS))
+        .unwrap()
+        .catalog();
     assert_eq!(hosts(without.route("else.test")), ["mx"]);
 }
 
 #[test]
-fn a_login_names_its_secret_and_asks_for_verified_tls() {
+fn login_references_secret_and_requires_verified_tls() {
     let oauth = "{tokenURL: 'https://login.test/t/token', clientId: app, scope: 'https://outlook.test/.default'}";
     let text = pool(&format!(
         "{{smartHosts: [{{host: a.test, auth: {{secretName: m365, username: relay@shop.example, oauth: {oauth}}}}}, \
          {{host: b.test, port: 465, tls: Implicit, auth: {{secretName: ses}}}}, {{host: c.test}}]}}"
     ));
-    let compiled = compile(&(text + &domain("shop", "shop", OWN))).unwrap();
+    let compiled = compile(&(text + &domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS))).unwrap();
     let Route::SmartHosts(hosts) = compiled.catalog().route("else.test") else {
         panic!("it has smart hosts");
     };
@@ -178,7 +180,7 @@ fn smart_host_errors_suggest_a_fix() {
 
 #[test]
 fn queued_mail_keeps_smart_hosts_of_removed_domain() {
-    let compiled = compile(&domain("shop", "shop", OWN)).unwrap();
+    let compiled = compile(&domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)).unwrap();
     let live = &compiled.documents[0];
     let retired = retire(live.key.clone(), 1, &live.body, 7).unwrap();
     assert_eq!(retired.credentials[0].to_string(), "Credential/shop/one");
@@ -198,7 +200,7 @@ fn queued_mail_keeps_smart_hosts_of_removed_domain() {
     assert_eq!(route(&catalog, "shop"), ["one.test", "two.test"]);
     assert_eq!(route(&catalog, "bank"), ["mx"]);
 
-    // The domain is removed from a directory.
+    // The smart hosts are also kept when the domain is removed from a config directory.
     let next = compile(&domain(
         "shop",
         "other",
@@ -218,11 +220,13 @@ fn queued_mail_keeps_smart_hosts_of_removed_domain() {
     assert_eq!(route(&back, "shop"), ["mx"]);
 }
 
-/// Nodes without smart host support read only `sign`, `defer_unsigned` and a key's `domain`.
+/// Nodes without smart host support read only `sign`, `defer_unsigned` and a DKIM key's `domain`.
+/// These are set so that such a node finds no key and defers the mail instead of bypassing the
+/// smart host.
 #[test]
-fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
-    let unsigned = OWN.replace("{smartHosts", "{dkim: {mode: Off}, smartHosts");
-    for (spec, signs) in [(OWN, true), (&unsigned, false)] {
+fn older_delivery_node_defers_smart_host_mail() {
+    let unsigned = DOMAIN_WITH_SMART_HOSTS.replace("{smartHosts", "{dkim: {mode: Off}, smartHosts");
+    for (spec, signs) in [(DOMAIN_WITH_SMART_HOSTS, true), (&unsigned, false)] {
         let compiled = compile(&domain("shop", "shop", spec)).unwrap();
         let body = DomainBody::decode(&*compiled.documents[0].body).unwrap();
         let outbound = body.outbound.unwrap();
@@ -260,7 +264,7 @@ fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
 }
 
 #[test]
-fn a_sealed_credential_comes_to_delivery_nodes_as_a_document() {
+fn sealed_credential_is_distributed_to_delivery_nodes() {
     let sealed =
         SealingKey::new("1", &[1; 32]).seal(SealContext::credential(&[7; 16], "shop", "one"), b"x");
     let named = ResourceId {
@@ -282,7 +286,7 @@ fn a_sealed_credential_comes_to_delivery_nodes_as_a_document() {
 }
 
 #[test]
-fn a_host_that_names_recipient_domains_gets_their_mail_and_no_other() {
+fn smart_host_gets_only_mail_for_its_recipient_domains() {
     let own = "{domain: shop.example, outbound: {smartHosts: [{host: own.test, recipientDomains: [bank.test]}]}}";
     let partner = "{host: partner.test, recipientDomains: [P.test, '*.p.test']}";
     for (general, otherwise) in [("{host: all.test}, ", "all.test"), ("", "mx")] {
@@ -302,7 +306,7 @@ fn a_host_that_names_recipient_domains_gets_their_mail_and_no_other() {
 }
 
 #[test]
-fn a_provider_supplies_the_limits_that_are_not_written() {
+fn provider_preset_supplies_unset_limits() {
     let host = "{smartHost: {host: a.test, provider: ExchangeOnline, limits: {connections: 0, messagesPerMinute: 10}}}";
     let Route::SmartHosts(hosts) = compile(&pool(host)).unwrap().catalog().route("else.test")
     else {
@@ -318,8 +322,13 @@ fn a_provider_supplies_the_limits_that_are_not_written() {
 }
 
 #[test]
-fn two_namespaces_that_name_one_secret_file_are_warned() {
-    let text = domain("shop", "shop", OWN) + &domain("club", "club", &OWN.replace("shop", "club"));
+fn secret_file_shared_by_two_namespaces_causes_warning() {
+    let text = domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
+        + &domain(
+            "club",
+            "club",
+            &DOMAIN_WITH_SMART_HOSTS.replace("shop", "club"),
+        );
     let warnings = format!("{:?}", compile(&text).unwrap().warnings);
     assert!(
         warnings.contains("logs in with secrets/one too"),

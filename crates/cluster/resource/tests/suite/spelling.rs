@@ -3,7 +3,7 @@
 
 use resource::{compile_dir, decode_text};
 
-const CLEAN: &str = "\
+const CANONICAL_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata:
@@ -41,8 +41,8 @@ fn compile_text(text: &str) -> Result<Vec<resource::Document>, String> {
 }
 
 #[test]
-fn another_spelling_of_the_same_means_the_same() {
-    let clean = compile_text(CLEAN).unwrap();
+fn alternative_spellings_compile_identically() {
+    let clean = compile_text(CANONICAL_YAML).unwrap();
     assert_eq!(clean.len(), 2);
     for (what, from, to) in [
         ("a field in lower case", "maxSeconds", "maxseconds"),
@@ -108,9 +108,9 @@ fn another_spelling_of_the_same_means_the_same() {
         ("a comment at a marker", "---\n", "--- # the relay itself\n"),
         ("an end", "maxSeconds: 3600\n", "maxSeconds: 3600\n...\n"),
     ] {
-        assert!(CLEAN.contains(from), "{what}");
+        assert!(CANONICAL_YAML.contains(from), "{what}");
         assert_eq!(
-            compile_text(&CLEAN.replace(from, to)).as_ref(),
+            compile_text(&CANONICAL_YAML.replace(from, to)).as_ref(),
             Ok(&clean),
             "{what}"
         );
@@ -118,13 +118,13 @@ fn another_spelling_of_the_same_means_the_same() {
 }
 
 #[test]
-fn an_account_may_be_spelt_as_other_kinds() {
+fn account_accepts_alternative_spellings() {
     let verifier = sasl::Verifier::from_password("pencil", [7; 16]);
     let account = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata:\n  name: ann\nspec:\n  senders: [shop.example]\n  \
          verifiers: ['{verifier}']\n  state: Active\n  limits:\n    messagesPerHour: 100\n"
     );
-    let text = CLEAN.to_owned() + &account;
+    let text = CANONICAL_YAML.to_owned() + &account;
     let clean = compile_text(&text).unwrap();
     assert_eq!(clean.len(), 3);
     for (from, to) in [
@@ -153,13 +153,13 @@ fn an_account_may_be_spelt_as_other_kinds() {
 }
 
 #[test]
-fn a_list_and_json_mean_the_same() {
-    let clean = compile_text(CLEAN).unwrap();
+fn list_kind_and_json_compile_identically() {
+    let clean = compile_text(CANONICAL_YAML).unwrap();
     let item = |text: &str| {
         let lines = text.lines().map(|line| format!("    {line}\n"));
         format!("  -\n{}", lines.collect::<String>())
     };
-    let items: String = CLEAN.split("---\n").map(item).collect();
+    let items: String = CANONICAL_YAML.split("---\n").map(item).collect();
     let list = format!("apiVersion: v1\nkind: List\nitems:\n{items}");
     assert_eq!(compile_text(&list).as_ref(), Ok(&clean));
     let typed = list.replace("kind: List", "kind: 'list '");
@@ -297,8 +297,8 @@ fn errors_name_the_line_and_suggest_a_fix() {
         ),
         ("apiVersion", "{\\rtf1 apiVersion", "save it as plain text"),
     ] {
-        assert!(CLEAN.contains(from), "{from}");
-        let messages = compile_text(&CLEAN.replacen(from, to, 1)).unwrap_err();
+        assert!(CANONICAL_YAML.contains(from), "{from}");
+        let messages = compile_text(&CANONICAL_YAML.replacen(from, to, 1)).unwrap_err();
         assert!(
             messages.contains(error),
             "{messages}\n  instead of\n{error}"
@@ -309,7 +309,7 @@ fn errors_name_the_line_and_suggest_a_fix() {
 #[test]
 fn ineffective_field_causes_warning() {
     let warnings = |from: &str, to: &str| {
-        let text = CLEAN.replacen(from, to, 1);
+        let text = CANONICAL_YAML.replacen(from, to, 1);
         let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
         let warnings = compiled.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<_>>()
@@ -348,13 +348,13 @@ fn pasted_key_warns_and_wildcard_inherits_parent_keys() {
         let keys = format!("mode: Imported\n      keys: [{{selector: s1, secretName: {secret}}}]");
         let below = "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: below}\n\
                      spec: {domain: '*.shop.example', outbound: {networks: [10.0.0.0/8]}}\n";
-        let text = CLEAN.replacen("mode: Off", &keys, 1) + below;
+        let text = CANONICAL_YAML.replacen("mode: Off", &keys, 1) + below;
         let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
         let warnings = compiled.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<_>>()
     };
     assert_eq!(warnings("shop"), [""; 0]);
-    // The key of RFC 8463 appendix A.2.
+    // Paste a private key (from RFC 8463 appendix A.2) where the Secret's name belongs.
     let messages = warnings("MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g");
     assert!(
         messages.len() == 1
@@ -365,15 +365,15 @@ fn pasted_key_warns_and_wildcard_inherits_parent_keys() {
 
 /// Covers encodings and line endings produced by editors and by copy and paste.
 #[test]
-fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
-    let clean = compile_text(CLEAN).unwrap();
-    let utf16: Vec<u8> = format!("\u{feff}{CLEAN}")
+fn encodings_and_line_endings_compile_identically() {
+    let clean = compile_text(CANONICAL_YAML).unwrap();
+    let utf16: Vec<u8> = format!("\u{feff}{CANONICAL_YAML}")
         .replace('\n', "\r\n")
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let mac = CLEAN.replace('\n', "\r").into_bytes();
-    let pasted = CLEAN.replace("  ", "\u{a0}\u{a0}").into_bytes();
+    let mac = CANONICAL_YAML.replace('\n', "\r").into_bytes();
+    let pasted = CANONICAL_YAML.replace("  ", "\u{a0}\u{a0}").into_bytes();
     for bytes in [utf16, mac, pasted] {
         assert_eq!(
             compile_text(&decode_text(&bytes).unwrap()).as_ref(),
@@ -384,7 +384,7 @@ fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
 
 /// Parsing time is proportional to file size, regardless of the number of documents.
 #[test]
-fn a_file_of_many_documents_is_read_in_one_go() {
+fn file_with_many_documents_parses_in_linear_time() {
     let one = |n: usize| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\nspec: {{domain: d{n}.example, inbound: {{}}}}\n---\n"

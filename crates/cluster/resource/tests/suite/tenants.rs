@@ -14,7 +14,7 @@ fn resource(kind: &str, namespace: &str, spec: &str) -> String {
 }
 
 /// Returns a file's errors, or an empty string.
-fn problems(text: String) -> String {
+fn load_errors(text: String) -> String {
     let loaded = load_dir(vec![("t.yaml".into(), text)]);
     loaded.err().map(|all| all.to_string()).unwrap_or_default()
 }
@@ -31,7 +31,7 @@ fn a_smart_hosts_sender_is_not_in_another_tenants_domain() {
             "domain: b.a.example, outbound: {{smartHosts: [{{host: h.test, sender: {sender}}}]}}"
         );
         let other = resource("RelayDomain", "a", "domain: a.example, inbound: {}");
-        let found = problems(other + &resource("RelayDomain", "b", &own));
+        let found = load_errors(other + &resource("RelayDomain", "b", &own));
         let text = "spec.outbound.smartHosts[0].sender";
         assert_eq!(
             (found.contains(text), found.is_empty()),
@@ -56,7 +56,7 @@ fn foreign_sender_is_rejected_only_for_older_domain() {
         created,
         labels: &labels,
         spec,
-        proven: false,
+        ownership_verified: false,
     };
     let cluster = Cluster {
         namespace: "mail",
@@ -74,7 +74,7 @@ fn a_metadata_address_is_refused_where_it_is_declared() {
         "domain: a.example, inbound: {targets: [{host: 169.254.169.254, port: 80}]}",
         "domain: a.example, outbound: {smartHosts: [{host: 'fd00:ec2::254'}]}",
     ] {
-        let found = problems(resource("RelayDomain", "a", spec));
+        let found = load_errors(resource("RelayDomain", "a", spec));
         assert!(found.contains("metadata service"), "{found}");
     }
 }
@@ -94,7 +94,7 @@ fn absent_networks_restrict_only_other_namespaces() {
             "mail",
             &format!("access: {{{open}{networks}}}"),
         );
-        let found = problems(cluster + &resource("RelayDomain", namespace, domain));
+        let found = load_errors(cluster + &resource("RelayDomain", namespace, domain));
         assert_eq!(
             found.is_empty(),
             is_allowed,
@@ -126,12 +126,12 @@ fn declared_sender_gets_no_grace_for_removed_wildcard_key() {
 }
 
 #[test]
-fn the_lifetime_of_tokens_is_a_day_unless_the_cluster_sets_it() {
+fn max_token_lifetime_defaults_to_one_day() {
     let cluster = |access: &str| resource("RelayCluster", "mail", &format!("access: {{{access}}}"));
     for (access, seconds) in [("", 86_400), ("maxTokenLifetimeSeconds: 3600", 3600)] {
         let catalog = load_dir(vec![("t.yaml".into(), cluster(access))]).unwrap();
         assert_eq!(catalog.token_lifetime_max().as_secs(), seconds);
     }
-    let found = problems(cluster("maxTokenLifetimeSeconds: 599"));
+    let found = load_errors(cluster("maxTokenLifetimeSeconds: 599"));
     assert!(found.contains("maxTokenLifetimeSeconds"), "{found}");
 }

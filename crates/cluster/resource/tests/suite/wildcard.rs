@@ -20,9 +20,9 @@ fn load(documents: &[String]) -> Result<Catalog, String> {
 }
 
 /// Returns the tenant for mail that client 10.1.2.3 sends from a domain.
-fn sender<'c>(catalog: &'c Catalog, from: &str) -> Option<&'c str> {
+fn sending_tenant<'c>(catalog: &'c Catalog, from: &str) -> Option<&'c str> {
     let client: IpAddr = "10.1.2.3".parse().unwrap();
-    let principal = catalog.outbound_for(client, Some(from));
+    let principal = catalog.outbound_principal(client, Some(from));
     principal.map(|principal| &*principal.tenant)
 }
 
@@ -50,7 +50,7 @@ fn nearest_declaration_wins_without_crossing_tenants() {
         ("pay.shop.example", None),
         ("bank.example", None),
     ] {
-        assert_eq!(sender(&catalog, from), tenant, "{from}");
+        assert_eq!(sending_tenant(&catalog, from), tenant, "{from}");
     }
     let to = |domain: &str| catalog.inbound(domain).map(|inbound| &*inbound.tenant);
     assert_eq!(to("a.shop.example"), Some("shop"));
@@ -111,7 +111,7 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
 }
 
 /// Evaluates claims given as (namespace, domain, creation time) and returns each rejection reason.
-fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
+fn resolve_claims(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
     let access = Access {
         allowed_namespaces: AllowedNamespaces {
             from: NamespacesFrom::All,
@@ -139,7 +139,7 @@ fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
             created: *created,
             labels: &labels,
             spec,
-            proven: false,
+            ownership_verified: false,
         })
         .collect();
     let cluster = Cluster {
@@ -154,7 +154,7 @@ fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
 
 #[test]
 fn wildcard_claims_respect_cluster_and_older_holders() {
-    let answers = judged(&[
+    let answers = resolve_claims(&[
         ("mail", "*", 9),
         ("shop", "*", 1),
         ("shop", "shop.example", 2),

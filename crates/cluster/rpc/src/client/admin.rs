@@ -20,7 +20,7 @@ use proto::{ulid, ulid_bytes};
 /// Items requested per page.
 const PAGE_ITEMS: u32 = 1_000;
 /// Maximum items per action request that a queue node accepts.
-const ACT_ITEMS: usize = 1_000;
+const ACTION_ITEMS_MAX: usize = 1_000;
 
 /// A client for the Admin service across all shards.
 #[derive(Clone)]
@@ -31,7 +31,8 @@ pub struct AdminClient {
 /// Queue statistics, summed over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Messages with at least one item.
+    /// Number of queued messages, meaning those with at least one queue item (a message and
+    /// destination pair) left.
     pub messages: u64,
     /// Queue items waiting until they are due.
     pub waiting: u64,
@@ -41,19 +42,19 @@ pub struct Summary {
     pub held: u64,
     /// Counts per destination, largest first.
     pub destinations: Vec<DestinationSummary>,
-    /// The latest cluster time of any shard, in ms since the Unix epoch.
+    /// The latest time on any shard's clock, in milliseconds since the Unix epoch.
     pub cluster_time_ms: u64,
 }
 
 /// How complete a [`Summary`] was when its time budget ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SummaryCompleteness {
-    /// All counts are lower bounds. Occurs only for a tenant, whose counts require scanning the
-    /// items.
+    /// All counts are lower bounds. Occurs only in a per-tenant summary, which requires scanning
+    /// the queue items.
     Part,
     /// The totals are exact, but destinations are missing or undercounted.
     TotalsOnly,
-    /// Everything is exact.
+    /// The totals and all per-destination counts are exact.
     All,
 }
 
@@ -76,13 +77,13 @@ impl AdminClient {
 
     /// Returns the status of the node with this client address.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, CallError> {
-        let ask = |channel| async move { stub(channel).status(StatusRequest {}).await };
+        let call = |channel| async move { stub(channel).status(StatusRequest {}).await };
         self.client
-            .call_node(address, ask)
+            .call_node(address, call)
             .await
             .map_err(|failure| match failure {
                 AttemptError::Never(error) => error,
-                AttemptError::Retryable(last) => CallError::GaveUp {
+                AttemptError::Retryable(last) => CallError::TimedOut {
                     seconds: CALL_TIMEOUT.as_secs(),
                     last,
                 },
@@ -92,8 +93,8 @@ impl AdminClient {
     /// Returns the error if a node, or the gateway in front of it, denies this caller even read
     /// access to queued mail.
     pub async fn access_error(&self, address: &str) -> Option<CallError> {
-        let ask = |channel| async move { stub(channel).show(ShowRequest::default()).await };
-        match self.client.call_node(address, ask).await {
+        let call = |channel| async move { stub(channel).show(ShowRequest::default()).await };
+        match self.client.call_node(address, call).await {
             Err(AttemptError::Never(error)) => Some(error),
             _ => None,
         }
@@ -121,22 +122,24 @@ impl AdminClient {
     /// Returns queue statistics with the `limit` largest destinations (0 means all). Always reads
     /// every page of every shard, because ranking needs all counts.
     pub async fn summary(&self, limit: usize) -> Result<Summary, CallError> {
-        Ok(self.count(Some(limit), None).await?.0)
+        Ok(self.collect_summary(Some(limit), None).await?.0)
     }
 
-    /// Like [`Self::summary`], but stops requesting pages once `budget` is spent. If `limit` is
-    /// `None`, only the totals are fetched, which takes one row per shard except for a tenant.
+    /// Like [`Self::summary`], but stops requesting pages once the time `budget` has elapsed. If
+    /// `limit` is `None`, fetches only the totals, which is one stored row per shard unless the
+    /// caller is a tenant.
     pub async fn summary_within(
         &self,
         limit: Option<usize>,
         budget: Duration,
     ) -> Result<(Summary, SummaryCompleteness), CallError> {
-        self.count(limit, Some(Instant::now() + budget)).await
+        self.collect_summary(limit, Some(Instant::now() + budget))
+            .await
     }
 
-    /// Returns the counts for one destination, reading one row per shard. Does not work for a
-    /// tenant, whose pages do not start at a destination.
-    pub async fn destination(&self, name: &str) -> Result<DestinationSummary, CallError> {
+    /// Returns the queue item counts for one destination, reading one stored row per shard. Does
+    /// not work for tenant callers, whose summary pages cannot start at a given destination.
+    pub async fn destination_summary(&self, name: &str) -> Result<DestinationSummary, CallError> {
         let shards = self.shards().await?;
         let pages = (0..shards).map(|shard| self.summary_page(shard, name, 1));
         let mut sum = DestinationSummary {
@@ -153,7 +156,7 @@ impl AdminClient {
         Ok(sum)
     }
 
-    async fn count(
+    async fn collect_summary(
         &self,
         limit: Option<usize>,
         deadline: Option<Instant>,
@@ -164,8 +167,8 @@ impl AdminClient {
         let mut counted = SummaryCompleteness::All;
         let mut sum = Summary::default();
         let mut destinations: BTreeMap<String, DestinationSummary> = BTreeMap::new();
-        for (part, of_shard) in parts {
-            counted = counted.min(of_shard);
+        for (part, shard_completeness) in parts {
+            counted = counted.min(shard_completeness);
             sum.messages += part.messages;
             sum.waiting += part.waiting;
             sum.leased += part.leased;
@@ -194,8 +197,9 @@ impl AdminClient {
         Ok((sum, counted))
     }
 
-    /// Returns one shard's counts. Each page is a separate snapshot. The totals come from the first
-    /// page, unless the pages are partial.
+    /// Returns one shard's queue statistics, fetched page by page. Each page is a separate
+    /// snapshot. The totals come from the first page, or are summed over the pages if those are
+    /// marked `partial`.
     async fn shard_summary(
         &self,
         shard: u32,
@@ -235,7 +239,7 @@ impl AdminClient {
         from: &str,
         limit: u32,
     ) -> Result<SummaryResponse, CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let request = SummaryRequest {
                 shard,
                 limit,
@@ -244,7 +248,7 @@ impl AdminClient {
             async move { stub(channel).summary(request).await }
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
             .await
     }
 
@@ -285,8 +289,8 @@ impl AdminClient {
         Ok((items, false))
     }
 
-    /// Up to `limit` matching items of one shard that follow `after`, in the order of their ids.
-    /// A node reads a bounded number of rows, so a short or empty page may not be the last.
+    /// Returns up to `limit` matching queue items of one shard that follow `after`, in ID order. A
+    /// node scans a bounded number of items per call, so a short or empty page may not be the last.
     pub async fn list_page(
         &self,
         shard: u32,
@@ -294,7 +298,7 @@ impl AdminClient {
         after: Option<ItemRef>,
         limit: u32,
     ) -> Result<ListResponse, CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let request = ListRequest {
                 shard,
                 filter: Some(filter.clone()),
@@ -304,14 +308,14 @@ impl AdminClient {
             async move { stub(channel).list(request).await }
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
             .await
     }
 
     /// Returns the details of one message.
     pub async fn show(&self, message: Ulid) -> Result<ShowResponse, CallError> {
         let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
-        let ask = |channel| async move {
+        let call = |channel| async move {
             stub(channel)
                 .show(ShowRequest {
                     shard,
@@ -320,13 +324,13 @@ impl AdminClient {
                 .await
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
             .await
     }
 
     /// Applies an admin action to items, shard by shard, and sums the counts. After an error some
     /// shards may be done; the action is safe to retry.
-    pub async fn act(
+    pub async fn apply_action(
         &self,
         action: AdminAction,
         items: Vec<ItemRef>,
@@ -346,14 +350,14 @@ impl AdminClient {
             }
         }
         let parts = by_shard.iter().flat_map(|(shard, items)| {
-            let parts = items.chunks(ACT_ITEMS);
+            let parts = items.chunks(ACTION_ITEMS_MAX);
             parts.map(move |items| (*shard, items))
         });
         // Collect first: a future that holds closures over references cannot always be proven
         // `Send`.
         let parts: Vec<(u32, &[ItemRef])> = parts.collect();
         for (shard, items) in parts {
-            let ask = |channel| {
+            let call = |channel| {
                 let request = ActRequest {
                     shard,
                     action: action.into(),
@@ -365,7 +369,7 @@ impl AdminClient {
             };
             let done = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
                 .await?;
             sum.done += done.done;
             sum.marked += done.marked;

@@ -1,4 +1,5 @@
-//! The edge's side of appending a message to the queue, and the possible outcomes.
+//! The client side of the Append RPC, which edge (SMTP listener) nodes use to add a message to the
+//! queue.
 
 use std::time::Instant;
 
@@ -6,9 +7,9 @@ use futures::StreamExt;
 use prost::Message;
 
 use super::OpenStreamResult;
-use super::lane::{Frames, Lane, LaneKind};
+use super::batch_stream::{BatchStream, BatchStreamKind, Frames};
 use super::route::Link;
-use super::{AppendRetryState, Node, QueueClient};
+use super::{AppendRetryState, NodeConnection, QueueClient};
 use crate::grpc::queue_client::QueueClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::append_request::What;
@@ -28,14 +29,15 @@ pub enum AppendResult {
     /// A different message has this ID, which indicates a bug or an attack. Nothing was
     /// overwritten.
     Conflict,
-    /// The ID is unknown and its timestamp is more than 15 min from cluster time.
+    /// The queue does not have this message ID, and the ID's timestamp is more than 15 minutes from
+    /// the cluster's clock.
     Stale,
     /// The earlier chunks were dropped because they were too old, over quota or abandoned.
     UploadGone,
     /// The request violates the protocol, as described by the text.
     Invalid(String),
-    /// No outcome within [`super::APPEND_DEADLINE`].
-    GaveUp {
+    /// The append got no definite result within [`super::APPEND_DEADLINE`].
+    TimedOut {
         /// An attempt was sent but never answered, so the message may be queued. The SMTP client
         /// must not get a reply.
         unknown: bool,
@@ -46,7 +48,11 @@ pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) ->
     let deadline = Instant::now() + client.inner.retry_timeout;
     let mut append = AppendRetryState::new(shard, Some(deadline));
     loop {
-        if let Ok(node) = client.inner.nodes.get(&client.target(&mut append.tries)) {
+        if let Ok(node) = client
+            .inner
+            .nodes
+            .get(&client.target(&mut append.retry_state))
+        {
             // A body is `Bytes`: this copies only the envelope.
             let request = AppendRequest {
                 request: 0,
@@ -58,32 +64,32 @@ pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) ->
                 return result;
             }
         }
-        if !client.wait_for_retry(&mut append.tries).await {
+        if !client.wait_for_retry(&mut append.retry_state).await {
             return append.timeout_result();
         }
     }
 }
 
-impl Node {
-    fn appends(&self, client: &QueueClient) -> &Lane<Appends> {
+impl NodeConnection {
+    fn appends(&self, client: &QueueClient) -> &BatchStream<Appends> {
         self.appends
-            .get_or_init(|| Lane::new(self.link.clone(), client.topology()))
+            .get_or_init(|| BatchStream::new(self.link.clone(), client.topology()))
     }
 }
 
 /// Marker type for the append request stream.
 pub(crate) struct Appends;
 
-impl LaneKind for Appends {
+impl BatchStreamKind for Appends {
     type Request = AppendRequest;
     type Frame = AppendFrame;
     type Answer = AppendAnswer;
     type Answers = AppendAnswers;
     const NAME: &'static str = "append";
-    /// At 10 KiB per message this amortizes the per-frame cost. More would delay the first
-    /// response.
+    /// Maximum append requests per batch. At 10 KiB per message this amortizes the per-batch cost.
+    /// More would delay the first response.
     const REQUESTS_MAX: usize = 32;
-    /// The size of one chunk of a large body.
+    /// Maximum bytes per batch, equal to the size of one chunk of a large body.
     const BYTES_MAX: usize = 1024 * 1024;
 
     fn wire_size(request: &AppendRequest) -> usize {

@@ -50,7 +50,7 @@ impl QueueClient {
         &self,
         request: &ReadContentRequest,
     ) -> Result<ReadContentResponse, CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let request = request.clone();
             async move {
                 stub(channel)
@@ -59,7 +59,7 @@ impl QueueClient {
                     .map_err(explain_too_old)
             }
         };
-        self.call_leader(request.shard, REQUEST_DEADLINE, ask, |r| {
+        self.call_leader(request.shard, REQUEST_DEADLINE, call, |r| {
             r.not_leader.as_ref()
         })
         .await
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_missing_method_is_blamed_on_the_version() {
+    fn only_unimplemented_status_gets_upgrade_hint() {
         let old = explain_too_old(Status::unimplemented(""));
         assert!(crate::client::is_permanent(&old));
         assert!(old.message().contains("upgrade the queue nodes"));

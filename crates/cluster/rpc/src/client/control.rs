@@ -1,4 +1,5 @@
-//! Sends requests to the control group's leader.
+//! Sends requests to the leader of the control group, the Raft group that stores cluster config and
+//! membership.
 
 use super::route::Channel;
 use super::{AttemptError, CallError, QueueClient, REQUEST_DEADLINE, RETRY_PAUSE};
@@ -71,7 +72,7 @@ impl QueueClient {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
-        Err(CallError::GaveUp {
+        Err(CallError::TimedOut {
             seconds: REQUEST_DEADLINE.as_secs(),
             last,
         })

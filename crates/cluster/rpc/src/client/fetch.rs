@@ -1,4 +1,4 @@
-//! Fetches message bodies that are too large to be sent with the leased item.
+//! Fetches message bodies that are too large to be sent to a delivery node along with the lease.
 
 use bytes::Bytes;
 use ulid::Ulid;

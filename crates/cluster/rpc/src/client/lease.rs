@@ -1,5 +1,5 @@
-//! The raw Lease stream: batches requests into frames and yields events one at a time. The caller
-//! handles lease sessions, keepalives and credit.
+//! The raw Lease stream, over which delivery nodes receive queue items. Batches requests and yields
+//! events one at a time. The caller handles lease sessions, keepalives and flow-control credit.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use proto::v1::{LeaseEvent, LeaseEvents, LeaseFrame, LeaseHello, LeaseRequest, l
 
 /// Capacity of the request channel. Senders block when it is full.
 const REQUESTS_WAITING_MAX: usize = 1024;
-/// Maximum requests per frame.
+/// Maximum lease requests batched into one gRPC message.
 const FRAME_REQUESTS_MAX: usize = 32;
 
 impl QueueClient {
@@ -38,13 +38,13 @@ impl QueueClient {
         let what = Some(lease_request::What::Hello(hello));
         // Cannot fail: the channel is empty and the receiver is alive.
         let _ = sender.try_send(LeaseRequest { what });
-        let frames = open(&node.link, Requests { requests }).await?;
+        let frames = open(&node.link, LeaseRequestBatcher { requests }).await?;
         let events = VecDeque::new();
         Ok((sender, LeaseStream { frames, events }))
     }
 }
 
-async fn open(link: &Link, requests: Requests) -> OpenStreamResult<LeaseEvents> {
+async fn open(link: &Link, requests: LeaseRequestBatcher) -> OpenStreamResult<LeaseEvents> {
     if let Some((node, role)) = link.local() {
         return node.lease(role, requests.map(Ok).boxed());
     }
@@ -57,12 +57,12 @@ async fn open(link: &Link, requests: Requests) -> OpenStreamResult<LeaseEvents> 
     Ok(frames.into_inner().boxed())
 }
 
-/// Batches all pending requests into one frame.
-struct Requests {
+/// The outgoing side of a Lease stream. Batches pending requests into one gRPC message.
+struct LeaseRequestBatcher {
     requests: mpsc::Receiver<LeaseRequest>,
 }
 
-impl Stream for Requests {
+impl Stream for LeaseRequestBatcher {
     type Item = LeaseFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<LeaseFrame>> {

@@ -1,6 +1,6 @@
 //! Access to queue nodes in the client's own process. Append, Lease and Settle streams skip
 //! encoding, TLS and sockets. All other calls use gRPC, as do these streams while the node is not
-//! open.
+//! registered.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ pub type FrameStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The result of opening a stream: its responses, or an error status.
 pub type OpenStreamResult<T> = Result<FrameStream<T>, Status>;
 
-/// The Queue service streams that carry mail. Each checks the caller's role, as over gRPC.
+/// In-process access to a queue node's Append, Lease and Settle streams. Each method checks the
+/// caller's role, as the gRPC service does.
 pub trait LocalNode: Send + Sync {
     /// Opens an Append stream.
     fn append(
@@ -37,7 +38,7 @@ pub trait LocalNode: Send + Sync {
     ) -> OpenStreamResult<SettleAnswers>;
 }
 
-/// The open queue nodes in this process, by client address. Clones share the same set.
+/// The running queue nodes in this process, by client address. Clones share the same set.
 #[derive(Clone, Default)]
 pub struct LocalNodes(Arc<Mutex<HashMap<String, Arc<dyn LocalNode>>>>);
 
@@ -58,7 +59,7 @@ impl LocalNodes {
         }
     }
 
-    /// Returns the node at `address`, if it is open.
+    /// Returns the in-process queue node registered at `address`, if any.
     pub fn get(&self, address: &str) -> Option<Arc<dyn LocalNode>> {
         self.lock().get(address).cloned()
     }

@@ -10,60 +10,60 @@ use proto::v1::{
 impl AdminClient {
     /// Returns all nodes and the placement of every Raft group.
     pub async fn members(&self) -> Result<MembersResponse, CallError> {
-        let ask = |channel| async move { Stub::new(channel).members(MembersRequest {}).await };
+        let call = |channel| async move { Stub::new(channel).members(MembersRequest {}).await };
         self.client()
-            .call_control_leader(ask, |answer| answer.not_leader.as_ref())
+            .call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
     }
 
     /// Adds a node, or updates the address and zone of a known one. Returns a description of what
     /// happens next.
     pub async fn add_node(&self, add: AddNodeRequest) -> Result<String, CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let add = add.clone();
             async move { Stub::new(channel).add_node(add).await }
         };
-        into_result(self.client().call_control_leader(ask, redirect).await?)
+        into_result(self.client().call_control_leader(call, redirect).await?)
     }
 
     /// Removes a node after moving its replicas elsewhere.
     pub async fn remove_node(&self, node: u64) -> Result<String, CallError> {
-        let ask = |channel| async move {
+        let call = |channel| async move {
             Stub::new(channel)
                 .remove_node(RemoveNodeRequest { node })
                 .await
         };
-        into_result(self.client().call_control_leader(ask, redirect).await?)
+        into_result(self.client().call_control_leader(call, redirect).await?)
     }
 
     /// Moves leadership away from a node, for ten minutes or until its process restarts.
     pub async fn move_leaders(&self, node: u64) -> Result<String, CallError> {
-        let ask = |channel| async move {
+        let call = |channel| async move {
             Stub::new(channel)
                 .move_leaders(MoveLeadersRequest { node })
                 .await
         };
-        into_result(self.client().call_control_leader(ask, redirect).await?)
+        into_result(self.client().call_control_leader(call, redirect).await?)
     }
 
     /// Sets the number of replicas per group (1, 3 or 5). The change is applied step by step.
     pub async fn set_replication_factor(&self, factor: u32) -> Result<String, CallError> {
-        let ask = |channel| async move {
+        let call = |channel| async move {
             let request = SetReplicationFactorRequest {
                 replication_factor: factor,
             };
             Stub::new(channel).set_replication_factor(request).await
         };
-        into_result(self.client().call_control_leader(ask, redirect).await?)
+        into_result(self.client().call_control_leader(call, redirect).await?)
     }
 
     /// Queries or controls the upgrade to a new storage format.
     pub async fn upgrade(&self, action: UpgradeAction) -> Result<String, CallError> {
-        let ask = |channel| async move {
+        let call = |channel| async move {
             let action = action.into();
             Stub::new(channel).upgrade(UpgradeRequest { action }).await
         };
-        into_result(self.client().call_control_leader(ask, redirect).await?)
+        into_result(self.client().call_control_leader(call, redirect).await?)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The queue client. Tracks each shard's leader and retries requests by message ID.
 //!
-//! Appends and settles each use one long-lived stream per node. Requests are batched into frames
-//! and answered in any order; callers see only the outcome. Leader information is exposed through
-//! [`TopologyView`].
+//! Appends (new messages) and settles (delivery results) each use one long-lived stream per node.
+//! Requests are batched and answered in any order; callers see only the outcome. Leader information
+//! is exposed through [`TopologyView`].
 //!
 //! # Diagnostics
 //! A node that is unreachable or rejects the client is logged once per distinct reason. Callers
@@ -27,22 +27,22 @@ use proto::v1::{NotLeader, append_request};
 
 mod admin;
 mod append;
+mod batch_stream;
 mod config;
 mod content;
 mod control;
 mod fetch;
 mod history;
-mod lane;
 mod lease;
 mod local;
 mod members;
 mod pacing;
+mod queued_mail;
 mod records;
+mod retry;
 mod route;
 mod settle;
 mod topology;
-mod tries;
-mod waiting;
 
 pub use admin::{AdminClient, Summary, SummaryCompleteness};
 pub use append::AppendResult;
@@ -54,19 +54,19 @@ pub use content::ContentReader;
 pub use history::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient, Page};
 pub use lease::LeaseStream;
 pub use local::{FrameStream, LocalNode, LocalNodes, OpenStreamResult, Registration};
+pub use queued_mail::RemovedDomain;
 pub use records::{
     KeyChanges, KeyWatch, RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX,
     RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, WriteOutcome,
 };
+use retry::RETRY_PAUSE;
+pub use retry::{AppendRetryState, Reply, RetryDelay, RetryState};
 pub use route::{Gateway, InvalidHeader};
 pub use settle::SettleOutcome;
 pub use topology::TopologyView;
-use tries::RETRY_PAUSE;
-pub use tries::{AppendRetryState, Reply, RetryDelay, RetryState};
-pub use waiting::RemovedDomain;
 
 use append::Appends;
-use lane::Lane;
+use batch_stream::BatchStream;
 use route::{Channel, Link, Route};
 use settle::Settles;
 
@@ -84,7 +84,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ClientConfig {
     /// `host:port` of some queue nodes. The others are discovered through them.
     pub endpoints: Vec<String>,
-    /// Our certificate and the CA.
+    /// This client's TLS certificate and the CA that it trusts.
     pub tls: Arc<NodeTls>,
     /// The name of this node, for the queue's log.
     pub name: String,
@@ -95,8 +95,8 @@ pub struct ClientConfig {
 pub enum CallError {
     /// No leader answered in time.
     #[error("no answer from the queue for {seconds} s; the last try: {last}")]
-    GaveUp {
-        /// How long the call was retried.
+    TimedOut {
+        /// How long the call was retried, in seconds.
         seconds: u64,
         /// The error of the last attempt.
         last: String,
@@ -138,7 +138,7 @@ struct Inner {
     switch_topology_node: Arc<Notify>,
     retry_timeout: Duration,
     topology_watcher: AbortHandle,
-    edges: AtomicU32,
+    edge_count: AtomicU32,
 }
 
 impl Drop for Inner {
@@ -147,8 +147,9 @@ impl Drop for Inner {
     }
 }
 
-/// Like [`ClientConfig`], but covers both direct and gateway connections.
-struct Settings {
+/// The client's internal configuration. Like [`ClientConfig`], but covers both direct and gateway
+/// connections.
+struct ClientSettings {
     endpoints: Vec<String>,
     route: Route,
     name: String,
@@ -156,9 +157,9 @@ struct Settings {
     local: Option<(LocalNodes, Role)>,
 }
 
-impl From<ClientConfig> for Settings {
-    fn from(config: ClientConfig) -> Settings {
-        Settings {
+impl From<ClientConfig> for ClientSettings {
+    fn from(config: ClientConfig) -> ClientSettings {
+        ClientSettings {
             endpoints: config.endpoints,
             route: Route::Direct(config.tls),
             name: config.name,
@@ -169,24 +170,24 @@ impl From<ClientConfig> for Settings {
 
 /// The connection pool: one HTTP/2 channel per address, shared by all calls.
 pub(crate) struct ConnectionPool {
-    config: Settings,
-    by_address: Mutex<HashMap<String, Arc<Node>>>,
+    config: ClientSettings,
+    by_address: Mutex<HashMap<String, Arc<NodeConnection>>>,
 }
 
 /// The connection and request streams to one queue node.
-pub(crate) struct Node {
+pub(crate) struct NodeConnection {
     link: Link,
-    appends: OnceLock<Lane<Appends>>,
-    settles: OnceLock<Lane<Settles>>,
+    appends: OnceLock<BatchStream<Appends>>,
+    settles: OnceLock<BatchStream<Settles>>,
 }
 
 impl ConnectionPool {
-    fn get(&self, address: &str) -> Result<Arc<Node>, route::ChannelError> {
+    fn get(&self, address: &str) -> Result<Arc<NodeConnection>, route::ChannelError> {
         let mut nodes = self.by_address.lock();
         if let Some(node) = nodes.get(address) {
             return Ok(node.clone());
         }
-        let node = Arc::new(Node {
+        let node = Arc::new(NodeConnection {
             link: Link {
                 address: address.to_owned(),
                 channel: self.config.route.channel(address)?,
@@ -220,8 +221,8 @@ impl QueueClient {
     /// Like [`QueueClient::new`], for a process that also runs queue nodes.
     pub fn with_local_nodes(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
         let local = Some((nodes, config.tls.identity().role));
-        let settings = Settings::from(config);
-        QueueClient::start(Settings { local, ..settings }, APPEND_DEADLINE)
+        let settings = ClientSettings::from(config);
+        QueueClient::start(ClientSettings { local, ..settings }, APPEND_DEADLINE)
     }
 
     /// Like [`QueueClient::new`], with a custom timeout in place of [`APPEND_DEADLINE`]. For tests.
@@ -232,7 +233,7 @@ impl QueueClient {
     /// Creates a client that calls through the operator's gateway. A missing permission is reported
     /// as [`CallError::Forbidden`] and other rejections as [`CallError::Declined`].
     pub fn via_gateway(gateway: Gateway) -> QueueClient {
-        let settings = Settings {
+        let settings = ClientSettings {
             endpoints: vec![Gateway::ANY_NODE.to_owned()],
             route: Route::Gateway(gateway),
             name: "kubectl".into(),
@@ -250,14 +251,14 @@ impl QueueClient {
         (identity.role == Role::Tenant).then_some(identity.name)
     }
 
-    fn start(config: Settings, retry_timeout: Duration) -> QueueClient {
+    fn start(config: ClientSettings, retry_timeout: Duration) -> QueueClient {
         let nodes = Arc::new(ConnectionPool {
             config,
             by_address: Mutex::default(),
         });
         let (publish, view) = watch::channel(Arc::new(TopologyView::default()));
         let switch_topology_node = Arc::new(Notify::new());
-        let topology_watcher = tokio::spawn(topology::follow(
+        let topology_watcher = tokio::spawn(topology::watch_topology(
             nodes.clone(),
             publish,
             switch_topology_node.clone(),
@@ -270,7 +271,7 @@ impl QueueClient {
                 switch_topology_node,
                 retry_timeout,
                 topology_watcher,
-                edges: AtomicU32::new(0),
+                edge_count: AtomicU32::new(0),
             }),
         }
     }
@@ -286,14 +287,14 @@ impl QueueClient {
     }
 
     /// Waits until a queue node has sent the topology, and returns it.
-    pub async fn ready(&self, within: Duration) -> Result<Arc<TopologyView>, CallError> {
+    pub async fn ready(&self, timeout: Duration) -> Result<Arc<TopologyView>, CallError> {
         let mut view = self.inner.view.clone();
-        let found = tokio::time::timeout(within, view.wait_for(|view| view.shards() > 0)).await;
+        let found = tokio::time::timeout(timeout, view.wait_for(|view| view.shards() > 0)).await;
         match found {
             Ok(Ok(view)) => Ok(view.clone()),
             // The topology watcher lives as long as this client, so in practice this is a timeout.
-            Ok(Err(_)) | Err(_) => Err(CallError::GaveUp {
-                seconds: within.as_secs(),
+            Ok(Err(_)) | Err(_) => Err(CallError::TimedOut {
+                seconds: timeout.as_secs(),
                 last: self
                     .inner
                     .view
@@ -313,14 +314,14 @@ impl QueueClient {
 
     /// Appends a message or a chunk of one and waits for the outcome; retries with the same id
     /// until [`APPEND_DEADLINE`].
-    pub async fn append(&self, shard: u32, what: append_request::What) -> AppendResult {
-        append::append(self, shard, what).await
+    pub async fn append(&self, shard: u32, operation: append_request::What) -> AppendResult {
+        append::append(self, shard, operation).await
     }
 
     /// Returns the number of edge nodes in the cluster, as last reported by a config watch. At
     /// least 1.
-    pub fn edges(&self) -> u32 {
-        self.inner.edges.load(Ordering::Relaxed).max(1)
+    pub fn edge_count(&self) -> u32 {
+        self.inner.edge_count.load(Ordering::Relaxed).max(1)
     }
 
     /// Returns a client for the Admin service across all shards.
@@ -334,20 +335,20 @@ impl QueueClient {
     }
 
     /// Returns the address for the next attempt.
-    fn target(&self, tries: &mut RetryState) -> String {
-        tries.target(&self.view(), &self.inner.nodes.config.endpoints)
+    fn target(&self, retry_state: &mut RetryState) -> String {
+        retry_state.target(&self.view(), &self.inner.nodes.config.endpoints)
     }
 
     /// Waits until the next attempt is due. Returns `false` if the deadline has passed.
-    async fn wait_for_retry(&self, tries: &mut RetryState) -> bool {
-        let pause = tries.next_retry();
+    async fn wait_for_retry(&self, retry_state: &mut RetryState) -> bool {
+        let pause = retry_state.next_retry();
         if pause.switch_topology_node {
             self.inner.switch_topology_node.notify_one();
         }
         if !pause.wait.is_zero() {
             tokio::time::sleep(pause.wait).await;
         }
-        !tries.is_expired(Instant::now())
+        !retry_state.is_expired(Instant::now())
     }
 
     /// Makes one call to one node.
@@ -403,23 +404,23 @@ impl QueueClient {
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
-        let mut tries = RetryState::new(shard, Some(Instant::now() + retry_timeout));
+        let mut retry_state = RetryState::new(shard, Some(Instant::now() + retry_timeout));
         let mut last;
         loop {
-            let address = self.target(&mut tries);
+            let address = self.target(&mut retry_state);
             match self.call_node(&address, &call).await {
                 Ok(answer) => match redirect(&answer) {
                     None => return Ok(answer),
                     Some(not_leader) => {
                         last = format!("{address} does not lead shard {shard}");
-                        tries.hint(&not_leader.leader_address);
+                        retry_state.record_leader_hint(&not_leader.leader_address);
                     }
                 },
                 Err(AttemptError::Never(error)) => return Err(error),
                 Err(AttemptError::Retryable(reason)) => last = reason,
             }
-            if !self.wait_for_retry(&mut tries).await {
-                return Err(CallError::GaveUp {
+            if !self.wait_for_retry(&mut retry_state).await {
+                return Err(CallError::TimedOut {
                     seconds: retry_timeout.as_secs(),
                     last,
                 });

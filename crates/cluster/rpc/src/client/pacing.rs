@@ -1,5 +1,5 @@
-//! The client for the Pacing service on the control group's leader: rate-limit shares, pauses and
-//! delay diagnostics.
+//! The client for the Pacing service on the control group's leader. The service divides
+//! cluster-wide rate limits among delivery nodes, pauses delivery and explains delays.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::grpc::pacing_client::PacingClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{PauseRequest, PauseResponse, ShareAnswer, ShareReport, WhyRequest, WhyResponse};
 
-/// Capacity of the report channel. Each report carries a node's full demand, so a longer backlog
-/// would be stale.
+/// Capacity of the channel for a delivery node's rate-limit demand reports. Each report carries the
+/// node's full demand, so a longer backlog would be stale.
 const REPORTS_WAITING_MAX: usize = 64;
-/// Timeout for opening a Share stream. Kept short because rate-limited mail waits in the meantime.
+/// Timeout for opening the stream on which a delivery node requests its share of cluster-wide rate
+/// limits. Kept short because rate-limited mail waits in the meantime.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueClient {
@@ -47,13 +48,14 @@ impl QueueClient {
             .await
     }
 
-    /// Opens a rate-limit Share stream to a queue node. `first` is sent with the call. Dropping the
-    /// sender closes the stream gracefully; dropping the response stream aborts it.
+    /// Opens the stream on which a delivery node reports demand and receives its share of
+    /// cluster-wide rate limits. `first` is sent with the call. Dropping the sender closes the
+    /// stream gracefully; dropping the response stream aborts it.
     ///
     /// # Errors
     /// Returns the node's status unchanged; `Unimplemented` means the node is too old. Returns
     /// `Unavailable` on timeout.
-    pub async fn shares(
+    pub async fn open_share_stream(
         &self,
         address: &str,
         first: ShareReport,

@@ -1,4 +1,4 @@
-//! The client of the Records service: small keyed records in each shard.
+//! The client for the Records service, a small replicated key-value store in each shard.
 
 use bytes::Bytes;
 use events::Event;
@@ -46,7 +46,7 @@ pub struct KeyChanges {
     pub synced: bool,
 }
 
-/// Follows the keys with one prefix in one shard.
+/// A stream of the additions and removals of record keys with one prefix in one shard.
 pub struct KeyWatch {
     shard: u32,
     stream: Streaming<v1::WatchRecordsResponse>,
@@ -97,21 +97,21 @@ impl RecordsClient {
         Ok((0..view.shards()).collect())
     }
 
-    /// The shard for a key, by a hash that is part of the stored format.
+    /// Returns the shard that stores a record key. The hash function is part of the storage format.
     pub async fn shard_for(&self, key: &[u8]) -> Result<u32, CallError> {
         let view = self.client.ready(REQUEST_DEADLINE).await?;
         Ok(shard_of(key, view.shards()))
     }
 
-    /// [`Self::shard_for`] without waiting, for callers that have seen [`Self::available`] or
-    /// [`Self::shards`] succeed.
+    /// Like [`Self::shard_for`], but does not wait for the topology. Call it only after
+    /// [`Self::available`] or [`Self::shards`] has succeeded.
     pub fn known_shard_for(&self, key: &[u8]) -> u32 {
         shard_of(key, self.client.view().shards())
     }
 
-    /// Applies all writes and records the events, or does nothing. Expected revisions refer to the
-    /// state before the call, and the last write of a key counts. A call whose answer is lost is
-    /// repeated: without an expected revision it may be applied twice.
+    /// Atomically applies all writes and records the events. Expected revisions refer to the state
+    /// before the call, and the last write to a key wins. The call is retried if its response is
+    /// lost, so a write without an expected revision may be applied twice.
     pub async fn write(
         &self,
         shard: u32,
@@ -123,13 +123,13 @@ impl RecordsClient {
             writes,
             events: events.iter().map(v1::Event::from).collect(),
         };
-        let ask = |channel| {
+        let call = |channel| {
             let request = request.clone();
             async move { stub(channel).write(request).await.map_err(explain_old_node) }
         };
         let answer = self
             .client
-            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
             .await?;
         match answer.outcome() {
             WriteRecordsOutcome::Applied => Ok(WriteOutcome::Applied {
@@ -140,7 +140,8 @@ impl RecordsClient {
         }
     }
 
-    /// The record of each key, in the order of the keys. An expired record is absent.
+    /// Returns the record for each key, in the order of `keys`. Missing and expired records are
+    /// `None`.
     pub async fn get(
         &self,
         shard: u32,
@@ -148,7 +149,7 @@ impl RecordsClient {
     ) -> Result<Vec<Option<v1::Record>>, CallError> {
         let mut records = Vec::with_capacity(keys.len());
         for part in keys.chunks(RECORD_GETS_MAX) {
-            let ask = |channel| {
+            let call = |channel| {
                 let request = v1::GetRecordsRequest {
                     shard,
                     keys: part.to_vec(),
@@ -157,7 +158,7 @@ impl RecordsClient {
             };
             let answer = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
                 .await?;
             let mut found = answer.records.into_iter().peekable();
             for key in part {
@@ -185,13 +186,13 @@ impl RecordsClient {
                 after,
                 limit: left,
             };
-            let ask = |channel| {
+            let call = |channel| {
                 let request = request.clone();
                 async move { stub(channel).list(request).await.map_err(explain_old_node) }
             };
             let page = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
                 .await?;
             left = left.saturating_sub(page.records.len() as u32);
             records.extend(page.records);
@@ -202,21 +203,22 @@ impl RecordsClient {
         }
     }
 
-    /// Starts to follow the keys with `prefix` at the shard's leader.
+    /// Starts watching the record keys with `prefix` on the shard's leader.
     pub async fn watch_keys(&self, shard: u32, prefix: Bytes) -> Result<KeyWatch, CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let prefix = prefix.clone();
             open_watch(channel, v1::WatchRecordsRequest { shard, prefix })
         };
         let (_, stream) = self
             .client
-            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.0.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.0.as_ref())
             .await?;
         Ok(KeyWatch { shard, stream })
     }
 }
 
-/// The redirect in the first frame, if there is one, and the remaining frames.
+/// A newly opened record watch: the redirect to the leader from its first message, if any, and the
+/// rest of the stream.
 type OpenedWatch = (Option<v1::NotLeader>, Streaming<v1::WatchRecordsResponse>);
 
 async fn open_watch(
@@ -250,13 +252,14 @@ fn shard_of(key: &[u8], shards: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    /// With another hash, stored records would no longer be found.
+    /// Pins the hash that maps keys to shards. If it changed, stored records would no longer be
+    /// found.
     #[test]
     fn keys_are_placed_by_xxh3_128() {
-        let of_empty_input: u128 = 0x99aa_06d3_0147_98d8_6001_c324_468d_497f;
+        let empty_input_hash: u128 = 0x99aa_06d3_0147_98d8_6001_c324_468d_497f;
         for shards in [1, 7, 16, 251] {
             let shard = u128::from(super::shard_of(b"", shards));
-            assert_eq!(shard, of_empty_input % u128::from(shards));
+            assert_eq!(shard, empty_input_hash % u128::from(shards));
         }
     }
 }

@@ -22,7 +22,7 @@ use super::{LocalNode, LocalNodes};
 use crate::Role;
 use crate::tls::{AddressError, Connector, NodeTls, endpoint};
 
-/// A connection to one queue node, by either route.
+/// A gRPC channel to one queue node, either direct or through the operator's gateway.
 pub(crate) type Channel = InterceptedService<transport::Channel, Headers>;
 
 /// The gRPC channel to one queue node and, optionally, in-process access to it.
@@ -34,7 +34,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Returns the node, if it is open in this process, and the caller's role.
+    /// Returns the queue node and this client's role, if the node runs in this process.
     pub(super) fn local(&self) -> Option<(Arc<dyn LocalNode>, Role)> {
         let (nodes, role) = self.local.as_ref()?;
         Some((nodes.get(&self.address)?, *role))
@@ -109,7 +109,7 @@ impl Gateway {
     pub const ANY_NODE: &str = "any-node";
     /// The audience of tokens that only the gateway accepts.
     pub const AUDIENCE: &str = "postroad-gateway";
-    /// While this is the port, calls fail without connecting.
+    /// Sentinel port meaning that the port-forward is closed. Calls then fail without connecting.
     pub const NO_PORT: u16 = 0;
 
     /// Creates an unencrypted client for the gateway on a loopback port. Must be called inside a
@@ -216,7 +216,7 @@ impl Route {
         }
     }
 
-    /// The CA bundle in use. A client of the gateway has none.
+    /// Returns the trusted CA bundle as PEM. Empty for a gateway connection.
     pub(super) fn ca_pem(&self) -> Vec<u8> {
         match self {
             Route::Direct(tls) => tls.ca_pem(),

@@ -1,13 +1,13 @@
-//! Settles delivery results with the queue. A next hop's reply must reach the queue, so there is no
-//! deadline.
+//! Reports delivery results to the queue (the Settle RPC). The receiving server's reply must reach
+//! the queue, so there is no deadline.
 
 use futures::StreamExt;
 use prost::Message;
 
 use super::OpenStreamResult;
-use super::lane::{Frames, Lane, LaneKind};
+use super::batch_stream::{BatchStream, BatchStreamKind, Frames};
 use super::route::Link;
-use super::{Node, QueueClient, Reply, RetryState};
+use super::{NodeConnection, QueueClient, Reply, RetryState};
 use crate::grpc::queue_client::QueueClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{SettleAnswer, SettleAnswers, SettleFrame, SettleRequest};
@@ -19,13 +19,14 @@ pub enum SettleOutcome {
     Applied,
     /// The queue item was already finished.
     AlreadyTerminal,
-    /// The lease token is stale and the result is not a success. Another attempt owns the item.
+    /// The result was ignored because the lease is stale and the result is not a success. Another
+    /// delivery attempt owns the queue item.
     Fenced,
 }
 
 impl QueueClient {
-    /// Settles an item, retrying until there is an outcome. Drop the future to cancel.
-    /// `request.request` is set by this method.
+    /// Reports the delivery result of a queue item, retrying until the queue gives an outcome. Drop
+    /// the future to cancel. The request ID `request.request` is set by this method.
     pub async fn settle(&self, request: SettleRequest) -> SettleOutcome {
         let mut tries = RetryState::new(request.shard, None);
         loop {
@@ -41,25 +42,27 @@ impl QueueClient {
     }
 }
 
-impl Node {
-    fn settles(&self, client: &QueueClient) -> &Lane<Settles> {
+impl NodeConnection {
+    fn settles(&self, client: &QueueClient) -> &BatchStream<Settles> {
         self.settles
-            .get_or_init(|| Lane::new(self.link.clone(), client.topology()))
+            .get_or_init(|| BatchStream::new(self.link.clone(), client.topology()))
     }
 }
 
 /// Marker type for the settle request stream.
 pub(crate) struct Settles;
 
-impl LaneKind for Settles {
+impl BatchStreamKind for Settles {
     type Request = SettleRequest;
     type Frame = SettleFrame;
     type Answer = SettleAnswer;
     type Answers = SettleAnswers;
     const NAME: &'static str = "settle";
-    /// The most that the leader puts into one log entry.
+    /// Maximum settle requests per batch, equal to the most that the leader puts into one Raft log
+    /// entry.
     const REQUESTS_MAX: usize = 256;
-    /// A log entry holds 64 KiB, and one frame may cover several shards.
+    /// Maximum bytes per batch. A Raft log entry holds 64 KiB, and one batch may cover several
+    /// shards.
     const BYTES_MAX: usize = 256 * 1024;
 
     fn wire_size(request: &SettleRequest) -> usize {

@@ -15,8 +15,9 @@ use crate::grpc::queue_client::QueueClient as Stub;
 use crate::outage::Outage;
 use proto::v1::{Topology, WatchTopologyRequest};
 
-/// A reported time further behind the estimate than this means the clock was set back.
-const SET_BACK_MIN_MS: u64 = 30_000;
+/// If a node reports a cluster time more than this many milliseconds behind the client's estimate,
+/// the cluster's clock is assumed to have been set back.
+const CLOCK_SET_BACK_THRESHOLD_MS: u64 = 30_000;
 /// Nodes send the topology at least every 5 s. After three missed intervals a node is considered
 /// dead.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,8 +25,9 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff, which bounds the time to discover a starting cluster.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Minimum time to watch a node before callers can force a switch. Their failures come in bursts.
-const FOLLOW_MIN: Duration = Duration::from_secs(2);
+/// Minimum time to watch the topology on one node before failing requests can force a switch to
+/// another. Request failures come in bursts.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(2);
 
 /// How long all queue nodes must be unreachable before it is logged. A restart takes less time.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
@@ -61,8 +63,8 @@ impl TopologyView {
         self.shards
     }
 
-    /// The shard of a message: the low byte of its id mod `shards`. 0 before the first node
-    /// answered.
+    /// Returns a message's shard: the low byte of its ID modulo the shard count. Returns 0 until
+    /// the first node responds.
     pub fn shard_of(&self, message: Ulid) -> u32 {
         u32::from(message.to_bytes()[15]) % self.shards.max(1)
     }
@@ -72,7 +74,7 @@ impl TopologyView {
         self.leader_of_group(shard.saturating_add(1))
     }
 
-    /// The client address of a group's leader; group 0 is control.
+    /// Returns the client address of a Raft group's leader, if known. Group 0 is the control group.
     pub fn leader_of_group(&self, group: u32) -> Option<&str> {
         self.leaders
             .get(&group)
@@ -132,10 +134,11 @@ impl TopologyView {
         configured.iter().chain(learned).cloned().collect()
     }
 
-    /// See [`super::QueueClient::new_message_id`].
+    /// Generates a message ID, preferring one that maps to a shard with a known leader. See
+    /// [`super::QueueClient::new_message_id`].
     pub fn choose_id(&self, now_ms: u64, random: u128) -> Ulid {
-        let drawn = Ulid::from_parts(now_ms, random & ((1 << Ulid::RAND_BITS) - 1));
-        let mut bytes = drawn.to_bytes();
+        let random_id = Ulid::from_parts(now_ms, random & ((1 << Ulid::RAND_BITS) - 1));
+        let mut bytes = random_id.to_bytes();
         // Probing linearly from the random shard spreads a leaderless shard's mail unevenly, but
         // only for seconds.
         for _ in 0..self.shards {
@@ -145,7 +148,7 @@ impl TopologyView {
             }
             bytes[15] = bytes[15].wrapping_add(1);
         }
-        drawn
+        random_id
     }
 
     /// Merges a node's topology update. A known leader is not replaced by one from an older term,
@@ -188,7 +191,7 @@ impl TopologyView {
             let before = self.cluster_time_ms(now).unwrap_or(0);
             let ms = update.cluster_time_ms;
             let was_set_back =
-                update.time_is_current && before.saturating_sub(ms) > SET_BACK_MIN_MS;
+                update.time_is_current && before.saturating_sub(ms) > CLOCK_SET_BACK_THRESHOLD_MS;
             self.cluster_time = Some((if was_set_back { ms } else { ms.max(before) }, now));
         }
     }
@@ -205,7 +208,7 @@ impl WatchedNodes {
     }
 
     /// Claims the first unwatched address, starting at index `turn`.
-    fn choose(&self, addresses: &[String], turn: usize) -> Option<String> {
+    fn claim(&self, addresses: &[String], turn: usize) -> Option<String> {
         let mut followed = self.lock();
         let from = turn % addresses.len().max(1);
         let in_turn = addresses.iter().cycle().skip(from).take(addresses.len());
@@ -218,7 +221,7 @@ impl WatchedNodes {
     }
 
     /// Releases an address. Returns whether no node is watched any more.
-    fn leave(&self, address: &str) -> bool {
+    fn release(&self, address: &str) -> bool {
         let mut followed = self.lock();
         followed.remove(address);
         followed.is_empty()
@@ -226,19 +229,20 @@ impl WatchedNodes {
 }
 
 /// Watches the topology on two nodes for the client's lifetime, switching nodes on failure.
-pub(super) async fn follow(
+pub(super) async fn watch_topology(
     nodes: Arc<ConnectionPool>,
     publish: watch::Sender<Arc<TopologyView>>,
     switch_node: Arc<Notify>,
 ) {
     let (followed, outage) = (WatchedNodes::default(), Outage::new(OUTAGE_LOG_THRESHOLD));
     let turn: usize = rand::random_range(0..usize::MAX / 2);
-    let follower = |turn| follow_in_turn(&nodes, &publish, &switch_node, &followed, &outage, turn);
+    let follower =
+        |turn| watch_nodes_round_robin(&nodes, &publish, &switch_node, &followed, &outage, turn);
     tokio::join!(follower(turn), follower(turn + 1));
 }
 
 /// Watches one node at a time, moving to the next on failure.
-async fn follow_in_turn(
+async fn watch_nodes_round_robin(
     nodes: &ConnectionPool,
     publish: &watch::Sender<Arc<TopologyView>>,
     switch_node: &Notify,
@@ -255,15 +259,15 @@ async fn follow_in_turn(
             );
             return;
         }
-        let Some(address) = followed.choose(&addresses, turn) else {
-            // The other watcher has the only node.
+        let Some(address) = followed.claim(&addresses, turn) else {
+            // The other topology watcher is already using the only known node, so wait.
             tokio::time::sleep(BACKOFF_MAX).await;
             continue;
         };
         let started = Instant::now();
-        let why = follow_one(nodes, &address, publish, switch_node, outage).await;
-        let none_watched = followed.leave(&address);
-        if started.elapsed() > FOLLOW_MIN {
+        let why = watch_node(nodes, &address, publish, switch_node, outage).await;
+        let none_watched = followed.release(&address);
+        if started.elapsed() > MIN_WATCH_DURATION {
             pause = BACKOFF_MIN;
         }
         let why = format!("{address}: {why}");
@@ -290,7 +294,7 @@ async fn follow_in_turn(
 }
 
 /// Watches one node until the stream ends, and returns the reason.
-async fn follow_one(
+async fn watch_node(
     nodes: &ConnectionPool,
     address: &str,
     publish: &watch::Sender<Arc<TopologyView>>,
@@ -302,11 +306,11 @@ async fn follow_one(
         Err(error) => return error.to_string(),
     };
     let mut stub = Stub::new(node.link.channel.clone());
-    let ask = stub.watch_topology(WatchTopologyRequest {
+    let call = stub.watch_topology(WatchTopologyRequest {
         name: nodes.config.name.clone(),
         state_machine: proto::version::STATE_MACHINE,
     });
-    let mut stream = match tokio::time::timeout(CALL_TIMEOUT, ask).await {
+    let mut stream = match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(status)) => return describe_status(&status),
         Err(_) => return format!("no answer for {} s", CALL_TIMEOUT.as_secs()),
@@ -315,7 +319,7 @@ async fn follow_one(
     loop {
         let received = tokio::select! {
             received = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.message()) => received,
-            () = switch_node.notified(), if started.elapsed() > FOLLOW_MIN => {
+            () = switch_node.notified(), if started.elapsed() > MIN_WATCH_DURATION => {
                 return "requests fail at the leaders that it names".into();
             }
         };
@@ -351,7 +355,7 @@ mod tests {
     use super::*;
     use proto::v1::{GroupLeader, NodeAddress};
 
-    fn heard(groups: &[(u32, u64, u64)], time: u64) -> Topology {
+    fn topology_update(groups: &[(u32, u64, u64)], time: u64) -> Topology {
         Topology {
             cluster_id: Bytes::from_static(&[7; 16]),
             shards: 4,
@@ -376,22 +380,22 @@ mod tests {
     #[test]
     fn an_older_term_does_not_bring_back_an_old_leader() {
         let mut view = TopologyView::default();
-        view.merge(heard(&[(1, 5, 2)], 0), Instant::now());
-        view.merge(heard(&[(1, 4, 1)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 5, 2)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 4, 1)], 0), Instant::now());
         assert_eq!(view.known_leader(0), Some("q2:7100"));
-        view.merge(heard(&[(1, 5, 0)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 5, 0)], 0), Instant::now());
         assert_eq!(
             view.known_leader(0),
             Some("q2:7100"),
             "the same term has the same leader"
         );
-        view.merge(heard(&[(1, 6, 0)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 6, 0)], 0), Instant::now());
         assert_eq!(
             view.known_leader(0),
             None,
             "a new term without a leader yet"
         );
-        view.merge(heard(&[(1, 6, 3)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 6, 3)], 0), Instant::now());
         assert_eq!(view.known_leader(0), Some("q3:7100"));
     }
 
@@ -400,8 +404,8 @@ mod tests {
     #[test]
     fn leaderless_term_does_not_mask_older_leader() {
         let mut view = TopologyView::default();
-        view.merge(heard(&[(1, 5, 0)], 0), Instant::now());
-        view.merge(heard(&[(1, 4, 3)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 5, 0)], 0), Instant::now());
+        view.merge(topology_update(&[(1, 4, 3)], 0), Instant::now());
         assert_eq!(view.known_leader(0), Some("q3:7100"));
     }
 
@@ -414,7 +418,7 @@ mod tests {
             "nothing known: as drawn"
         );
         view.merge(
-            heard(&[(1, 1, 0), (2, 1, 0), (3, 1, 2), (4, 1, 0)], 0),
+            topology_update(&[(1, 1, 0), (2, 1, 0), (3, 1, 2), (4, 1, 0)], 0),
             Instant::now(),
         );
         for random in 0..512u128 {
@@ -425,22 +429,22 @@ mod tests {
     }
 
     #[test]
-    fn two_followers_never_follow_the_same_node() {
+    fn two_watchers_never_watch_the_same_node() {
         let followed = WatchedNodes::default();
         let all = ["a".to_owned(), "b".to_owned()];
-        assert_eq!(followed.choose(&all, 3).as_deref(), Some("b"));
-        assert_eq!(followed.choose(&all, 3).as_deref(), Some("a"));
-        assert_eq!(followed.choose(&all, 0), None, "both are followed");
-        assert!(!followed.leave("b"), "the other still is");
-        assert_eq!(followed.choose(&all[..1], 7), None);
-        assert!(followed.leave("a"), "nobody is");
+        assert_eq!(followed.claim(&all, 3).as_deref(), Some("b"));
+        assert_eq!(followed.claim(&all, 3).as_deref(), Some("a"));
+        assert_eq!(followed.claim(&all, 0), None, "both are followed");
+        assert!(!followed.release("b"), "the other still is");
+        assert_eq!(followed.claim(&all[..1], 7), None);
+        assert!(followed.release("a"), "nobody is");
     }
 
     #[test]
     fn cluster_time_follows_a_clock_that_is_set_back() {
         let (mut view, now) = (TopologyView::default(), Instant::now());
-        view.merge(heard(&[], 900_000), now);
-        let mut earlier = heard(&[], 1_000);
+        view.merge(topology_update(&[], 900_000), now);
+        let mut earlier = topology_update(&[], 1_000);
         view.merge(earlier.clone(), now);
         assert_eq!(view.cluster_time_ms(now), Some(900_000), "a former leader");
         earlier.time_is_current = true;
@@ -453,12 +457,12 @@ mod tests {
         let start = Instant::now();
         let mut view = TopologyView::default();
         assert_eq!(view.cluster_time_ms(start), None);
-        view.merge(heard(&[], 1_000), start);
+        view.merge(topology_update(&[], 1_000), start);
         let later = start + Duration::from_millis(500);
         assert_eq!(view.cluster_time_ms(later), Some(1_500));
-        view.merge(heard(&[], 1_200), later);
+        view.merge(topology_update(&[], 1_200), later);
         assert_eq!(view.cluster_time_ms(later), Some(1_500));
-        view.merge(heard(&[], 0), later);
+        view.merge(topology_update(&[], 0), later);
         assert_eq!(view.cluster_time_ms(later), Some(1_500));
     }
 }

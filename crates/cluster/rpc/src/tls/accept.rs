@@ -137,8 +137,8 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
 }
 
 /// Counts a failed connection and logs it, rate-limited.
-fn record_rejection(why: &'static str, address: SocketAddr, error: &str) {
-    metrics::counter!("postroad_connections_refused_total", "why" => why).increment(1);
+fn record_rejection(reason: &'static str, address: SocketAddr, error: &str) {
+    metrics::counter!("postroad_connections_refused_total", "why" => reason).increment(1);
     if let Some(withheld) = REJECTION_LOG.try_log(Instant::now()) {
         tracing::warn!(%address, error, withheld, "refused a connection of another node");
     }
@@ -149,7 +149,8 @@ async fn handshake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io:
     let stream = TlsAcceptor::from(tls.server_config())
         .accept(socket)
         .await?;
-    // The verifier accepted it a moment ago; this only reads the name again.
+    // The TLS verifier has already validated the certificate. Parse it again only to extract the
+    // peer's identity.
     let identity = stream
         .get_ref()
         .1

@@ -27,10 +27,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Why a node's address cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// The text is not the authority of a URI.
+    /// The text is not a valid `host:port` address (URI authority).
     #[error("{0:?} is no address; expected host:port")]
     Invalid(String),
-    /// The address has a host only.
+    /// The address has a host but no port.
     #[error("{0:?} has no port; expected host:port")]
     NoPort(String),
 }

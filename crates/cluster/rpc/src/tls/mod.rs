@@ -33,9 +33,9 @@ pub use verify::{LeafError, VerifyError, verify_leaf};
 
 /// Minimum interval between checks for changed files. Handshakes trigger the check.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// How often [`NodeTls::follow`] checks the files. Connected nodes may go weeks without a
-/// handshake, and each step of a CA rotation waits for this check.
-const FOLLOW_INTERVAL: Duration = RELOAD_INTERVAL;
+/// How often [`NodeTls::spawn_reload_task`] checks the files. Connected nodes may go weeks without
+/// a handshake, and each step of a CA rotation waits for this check.
+const RELOAD_TASK_INTERVAL: Duration = RELOAD_INTERVAL;
 /// The ALPN protocol ID: HTTP/2.
 const ALPN: &[u8] = b"h2";
 
@@ -69,7 +69,7 @@ pub enum TlsError {
     Bad {
         /// The file.
         path: PathBuf,
-        /// What is wrong with the file and how to fix it.
+        /// A description of the problem with the file and how to fix it.
         problem: String,
     },
 }
@@ -78,7 +78,7 @@ pub enum TlsError {
 #[derive(Debug)]
 pub struct NodeTls {
     dir: PathBuf,
-    current: RwLock<Arc<Material>>,
+    current: RwLock<Arc<TlsMaterial>>,
     last_check: Mutex<LastCheck>,
 }
 
@@ -92,17 +92,18 @@ struct LastCheck {
     read_error: Option<String>,
 }
 
-/// Modification time and size of the three files. `None` for a missing file.
+/// Modification time and size of `ca.crt`, `tls.crt` and `tls.key`, used to detect changes. `None`
+/// for a missing file.
 type FileStamps = [Option<(SystemTime, u64)>; 3];
 
 /// The identity and TLS configs from one load of the files.
 #[derive(Debug)]
-struct Material {
+struct TlsMaterial {
     identity: Identity,
     ca_pem: Vec<u8>,
     /// Expiry of the node's certificate and of the CA's, in seconds since the Unix epoch.
     expiries: [Option<i64>; 2],
-    /// [`short_hash`] of the node's own certificate in DER, and of the bundle's file.
+    /// The [`short_hash`] of the node's certificate (DER) and of the CA bundle file, in that order.
     hashes: [u64; 2],
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
@@ -111,7 +112,8 @@ struct Material {
 impl NodeTls {
     /// Reads `ca.crt`, `tls.crt` and `tls.key` of `dir`.
     pub fn load(dir: &Path) -> Result<NodeTls, TlsError> {
-        // Take the stamps first, so that a change during the read is seen by the next check.
+        // Record the files' modification times before reading them, so that a change during the
+        // read is seen by the next check.
         let stamps = stamps(dir);
         let material = read(dir)?;
         publish_metrics(&material);
@@ -128,11 +130,11 @@ impl NodeTls {
 
     /// Spawns a task that checks the files periodically while this value is alive, keeping logs and
     /// metrics current. Must be called inside a tokio runtime.
-    pub fn follow(self: &Arc<NodeTls>) {
+    pub fn spawn_reload_task(self: &Arc<NodeTls>) {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(FOLLOW_INTERVAL).await;
+                tokio::time::sleep(RELOAD_TASK_INTERVAL).await;
                 let Some(this) = this.upgrade() else {
                     return;
                 };
@@ -159,12 +161,12 @@ impl NodeTls {
         self.reload_if_changed().client.clone()
     }
 
-    fn material(&self) -> Arc<Material> {
+    fn material(&self) -> Arc<TlsMaterial> {
         self.current.read().clone()
     }
 
     /// Returns the TLS material for a new handshake, reloading it if the files changed.
-    fn reload_if_changed(&self) -> Arc<Material> {
+    fn reload_if_changed(&self) -> Arc<TlsMaterial> {
         let mut last_check = self.last_check.lock();
         if last_check.at.elapsed() < RELOAD_INTERVAL {
             return self.material();
@@ -174,8 +176,8 @@ impl NodeTls {
         if found == last_check.stamps && last_check.read_error.is_none() {
             return self.material();
         }
-        // Record the stamps even if the read fails, to log once per change rather than once per
-        // handshake.
+        // Record the new modification times even if the read fails, to log once per change rather
+        // than once per handshake.
         last_check.stamps = found;
         let previous_error = last_check.read_error.take();
         let read = read(&self.dir);
@@ -214,7 +216,7 @@ impl NodeTls {
 
 /// Publishes the certificates' expiry and hashes as metrics. Alerts use the expiry, and the
 /// operator uses both to confirm a CA rotation.
-fn publish_metrics(material: &Material) {
+fn publish_metrics(material: &TlsMaterial) {
     for (which, hash) in ["node", "ca"].into_iter().zip(material.hashes) {
         metrics::gauge!("postroad_node_certificate_hash", "certificate" => which).set(hash as f64);
     }
@@ -244,29 +246,31 @@ fn from_file_error(error: FileError) -> TlsError {
     }
 }
 
-fn bad(path: &Path, problem: String) -> TlsError {
+fn invalid_content(path: &Path, problem: String) -> TlsError {
     TlsError::Bad {
         path: path.into(),
         problem,
     }
 }
 
-/// Reads the folder and checks that its three files belong together.
-fn read(dir: &Path) -> Result<Material, TlsError> {
+/// Loads the CA bundle, node certificate and private key from `dir`, and checks that they match
+/// each other.
+fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
     let (ca_path, cert_path, key_path) = (
         dir.join(CA_CERTIFICATE),
         dir.join(NODE_CERTIFICATE),
         dir.join(NODE_KEY),
     );
-    let content = |path: &Path, fault: KeyError| bad(path, fault.to_string());
+    let content = |path: &Path, fault: KeyError| invalid_content(path, fault.to_string());
     let ca_pem = read_limited(&ca_path).map_err(from_file_error)?;
     let authorities = keys::certificates(&ca_pem).map_err(|fault| content(&ca_path, fault))?;
     let anchors = authorities
         .iter()
         .map(|one| {
             let der = CertificateDer::from(one.der.as_slice());
-            let anchor = webpki::anchor_from_trusted_cert(&der)
-                .map_err(|e| bad(&ca_path, format!("holds a certificate that is no CA ({e})")))?;
+            let anchor = webpki::anchor_from_trusted_cert(&der).map_err(|e| {
+                invalid_content(&ca_path, format!("holds a certificate that is no CA ({e})"))
+            })?;
             Ok(anchor.to_owned())
         })
         .collect::<Result<Vec<TrustAnchor<'static>>, TlsError>>()?;
@@ -278,7 +282,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
     let key_mismatch = || {
         let text =
             format!("does not fit {NODE_CERTIFICATE}; put both files of one certificate there");
-        bad(&key_path, text)
+        invalid_content(&key_path, text)
     };
     let signer = provider.key_provider.load_private_key(key.clone_key());
     let public = signer
@@ -295,7 +299,8 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
         .map(|one| CertificateDer::from(one.der))
         .collect();
 
-    let identity = verify::identity_of(&chain[0]).map_err(|e| bad(&cert_path, e.to_string()))?;
+    let identity =
+        verify::identity_of(&chain[0]).map_err(|e| invalid_content(&cert_path, e.to_string()))?;
     // One verifier per direction: inbound accepts any role, outbound only queue nodes.
     let verifier = |roles: &'static [Role]| {
         Arc::new(Verifier::new(
@@ -314,7 +319,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
             webpki::KeyUsage::client_auth(),
         )
         .map_err(|e| {
-            bad(
+            invalid_content(
                 &cert_path,
                 format!(
                     "{e}; replace it: postroad pki issue --role {}",
@@ -323,7 +328,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
             )
         })?;
 
-    let (server, client) = configs(
+    let (server, client) = build_rustls_configs(
         provider.clone(),
         inbound,
         verifier(&[Role::Queue]),
@@ -331,7 +336,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
         key,
     )
     .map_err(|_| key_mismatch())?;
-    Ok(Material {
+    Ok(TlsMaterial {
         identity,
         ca_pem,
         expiries: ends,
@@ -341,7 +346,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
     })
 }
 
-fn configs(
+fn build_rustls_configs(
     provider: Arc<CryptoProvider>,
     inbound: Arc<Verifier>,
     outbound: Arc<Verifier>,
@@ -390,7 +395,8 @@ mod tests {
         tls.force_recheck();
         assert_eq!(tls.reload_if_changed().identity.name, "1");
 
-        // Make the key readable again, with stamps that match the last check.
+        // Make the key readable again, and set the recorded modification times so that the files
+        // appear unchanged.
         fs::remove_dir(&key).unwrap();
         for file in [NODE_CERTIFICATE, NODE_KEY] {
             fs::copy(next.join(file), node.join(file)).unwrap();

@@ -317,7 +317,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3_600);
 
     /// A certificate valid for ten hours from now, and its CA.
-    fn issued(
+    fn issue_test_certificate(
         dir: &std::path::Path,
         now: SystemTime,
     ) -> (CertificateDer<'static>, TrustAnchor<'static>) {
@@ -332,18 +332,18 @@ mod tests {
         )
     }
 
-    fn at(time: SystemTime) -> UnixTime {
+    fn unix_time(time: SystemTime) -> UnixTime {
         UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap())
     }
 
     #[test]
     fn time_cluster_and_role_are_checked_and_named() {
         let (dir, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
-        let (cert, anchor) = issued(dir.path(), now);
+        let (cert, anchor) = issue_test_certificate(dir.path(), now);
         let provider = aws_lc_rs::default_provider();
         let check = |cluster: &str, roles, time| {
             Verifier::new(cluster.into(), roles, vec![anchor.clone()], &provider)
-                .check(&cert, &[], at(time), KeyUsage::client_auth())
+                .check(&cert, &[], unix_time(time), KeyUsage::client_auth())
                 .map_err(|refusal| refusal.to_string())
         };
         assert_eq!(
@@ -372,7 +372,7 @@ mod tests {
     #[test]
     fn an_expired_certificate_is_not_loaded() {
         let dir = tempfile::tempdir().unwrap();
-        issued(dir.path(), SystemTime::now() - HOUR * 20);
+        issue_test_certificate(dir.path(), SystemTime::now() - HOUR * 20);
         let error = crate::NodeTls::load(&dir.path().join("out"))
             .unwrap_err()
             .to_string();

@@ -12,9 +12,11 @@ use proto::v1::{
 use proto::{Ulid, ulid_bytes};
 use rpc::{AppendResult, CallError, Role, SettleOutcome};
 
-use crate::support::{Pki, ScriptAction, led_by, listen, message, start, start_on, unused_address};
+use crate::support::{
+    Pki, ScriptAction, listen, message, single_shard_topology, start, start_on, unused_address,
+};
 
-const LONG: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 const CREATED: ScriptAction = ScriptAction::Append(AppendOutcome::Created);
 
 fn id(n: u128) -> Ulid {
@@ -26,7 +28,7 @@ async fn a_redirect_is_followed() {
     let pki = Pki::new("mail");
     let leader = start(
         pki.node(Role::Queue, "2"),
-        |_| led_by("", 1, &[]),
+        |_| single_shard_topology("", 1, &[]),
         |_, _| CREATED,
     )
     .await;
@@ -34,12 +36,12 @@ async fn a_redirect_is_followed() {
     // The first node advertises itself as leader, but redirects requests.
     let first = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         move |_, _| ScriptAction::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.client(Role::Edge, &[&first.address], LONG);
-    let view = client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Edge, &[&first.address], LONG_TIMEOUT);
+    let view = client.ready(LONG_TIMEOUT).await.unwrap();
     assert_eq!(view.known_leader(0), Some(first.address.as_str()));
 
     let body = Bytes::from_static(b"Subject: hello\r\n\r\n");
@@ -55,16 +57,16 @@ async fn a_stream_broken_after_the_write_is_retried_with_the_same_id() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, nth| match nth {
-            0 => ScriptAction::Break,
+            0 => ScriptAction::AbortStream,
             1 => ScriptAction::Append(AppendOutcome::Busy),
             _ => ScriptAction::Append(AppendOutcome::AlreadyQueued),
         },
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG);
-    client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let outcome = client
         .append(0, message(id(7), &Bytes::from_static(b"x")))
         .await;
@@ -83,11 +85,11 @@ async fn final_outcomes_are_not_retried() {
     };
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         script,
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG);
+    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
     let expected = [
         AppendResult::Full,
         AppendResult::Conflict,
@@ -109,29 +111,32 @@ async fn final_outcomes_are_not_retried() {
 async fn timeout_reports_whether_the_outcome_is_unknown() {
     let pki = Pki::new("mail");
     let short = Duration::from_millis(700);
-    // 1: never answered. 2: Busy all the time. 3: broken once, then NotLeader all the time.
+    // Behavior by message ID: 1 is never answered, 2 always gets `Busy`, and 3 breaks the stream
+    // once and then always gets `NotLeader`.
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |id, nth| match (id.random(), nth) {
             (1, _) => ScriptAction::Nothing,
             (2, _) => ScriptAction::Append(AppendOutcome::Busy),
-            (_, 0) => ScriptAction::Break,
+            (_, 0) => ScriptAction::AbortStream,
             _ => ScriptAction::Redirect(String::new()),
         },
     )
     .await;
     let client = pki.client(Role::Edge, &[&node.address], short);
-    client.ready(LONG).await.unwrap();
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let ask = |n| client.append(0, message(id(n), &Bytes::new()));
-    assert_eq!(ask(1).await, AppendResult::GaveUp { unknown: true });
-    assert_eq!(ask(2).await, AppendResult::GaveUp { unknown: false });
-    assert_eq!(ask(3).await, AppendResult::GaveUp { unknown: true });
+    assert_eq!(ask(1).await, AppendResult::TimedOut { unknown: true });
+    assert_eq!(ask(2).await, AppendResult::TimedOut { unknown: false });
+    assert_eq!(ask(3).await, AppendResult::TimedOut { unknown: true });
 
-    let lonely = Pki::new("mail").client(Role::Edge, &[&unused_address().await], short);
-    let outcome = lonely.append(0, message(id(4), &Bytes::new())).await;
-    assert_eq!(outcome, AppendResult::GaveUp { unknown: false });
-    let error = lonely.ready(short).await.unwrap_err();
+    let unconnected_client = Pki::new("mail").client(Role::Edge, &[&unused_address().await], short);
+    let outcome = unconnected_client
+        .append(0, message(id(4), &Bytes::new()))
+        .await;
+    assert_eq!(outcome, AppendResult::TimedOut { unknown: false });
+    let error = unconnected_client.ready(short).await.unwrap_err();
     assert!(
         error.to_string().contains("cannot connect to 127.0.0.1"),
         "{error}"
@@ -139,22 +144,22 @@ async fn timeout_reports_whether_the_outcome_is_unknown() {
 }
 
 #[tokio::test]
-async fn a_request_that_waits_at_a_deposed_leader_moves_to_the_new_one() {
+async fn pending_request_moves_to_new_leader() {
     let pki = Pki::new("mail");
     let new = start(
         pki.node(Role::Queue, "2"),
-        |_| led_by("", 1, &[]),
+        |_| single_shard_topology("", 1, &[]),
         |_, _| CREATED,
     )
     .await;
     let old = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
-    let client = pki.client(Role::Edge, &[&old.address], LONG);
-    client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Edge, &[&old.address], LONG_TIMEOUT);
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let body = Bytes::new();
     let mut append = std::pin::pin!(client.append(0, message(id(1), &body)));
     loop {
@@ -166,8 +171,11 @@ async fn a_request_that_waits_at_a_deposed_leader_moves_to_the_new_one() {
             break;
         }
     }
-    old.topology
-        .send_replace(led_by(&new.address, 2, &[&old.address, &new.address]));
+    old.topology.send_replace(single_shard_topology(
+        &new.address,
+        2,
+        &[&old.address, &new.address],
+    ));
     assert_eq!(append.await, AppendResult::Created);
     assert_eq!(new.times_seen(id(1)), 1);
 }
@@ -177,7 +185,7 @@ async fn topology_comes_from_the_next_node_when_the_first_is_down() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| CREATED,
     )
     .await;
@@ -188,9 +196,9 @@ async fn topology_comes_from_the_next_node_when_the_first_is_down() {
             &node.address,
             &unused_address().await,
         ],
-        LONG,
+        LONG_TIMEOUT,
     );
-    let view = client.ready(LONG).await.unwrap();
+    let view = client.ready(LONG_TIMEOUT).await.unwrap();
     assert_eq!(view.known_leader(0), Some(node.address.as_str()));
     assert!(view.cluster_time_ms(std::time::Instant::now()) >= Some(1_700_000_000_000));
 }
@@ -200,9 +208,9 @@ async fn settle_retries_until_there_is_an_outcome() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, nth| match nth {
-            0 => ScriptAction::Break,
+            0 => ScriptAction::AbortStream,
             1 => ScriptAction::Redirect(String::new()),
             2 => ScriptAction::Settle(Wire::Busy),
             3 => ScriptAction::Settle(Wire::Unknown),
@@ -210,9 +218,10 @@ async fn settle_retries_until_there_is_an_outcome() {
         },
     )
     .await;
-    // The append deadline does not apply to settles.
+    // Use a 1 ms append deadline to show that it does not apply to settle (delivery result)
+    // requests.
     let client = pki.client(Role::Delivery, &[&node.address], Duration::from_millis(1));
-    client.ready(LONG).await.unwrap();
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let item = Some(ItemRef {
         message: ulid_bytes(id(1)),
         number: 0,
@@ -227,11 +236,11 @@ async fn settle_retries_until_there_is_an_outcome() {
 }
 
 #[tokio::test]
-async fn a_body_is_fetched_from_the_leader_or_gone() {
+async fn fetch_returns_body_from_leader_or_gone_error() {
     let pki = Pki::new("mail");
     let leader = start(
         pki.node(Role::Queue, "2"),
-        |_| led_by("", 1, &[]),
+        |_| single_shard_topology("", 1, &[]),
         |id, _| match id.random() {
             1 => CREATED,
             _ => ScriptAction::Nothing,
@@ -241,12 +250,12 @@ async fn a_body_is_fetched_from_the_leader_or_gone() {
     let hint = leader.address.clone();
     let first = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         move |_, _| ScriptAction::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.client(Role::Delivery, &[&first.address], LONG);
-    client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Delivery, &[&first.address], LONG_TIMEOUT);
+    client.ready(LONG_TIMEOUT).await.unwrap();
     assert_eq!(
         client.fetch(0, id(1), 0, 1 << 20).await.unwrap().len(),
         1 << 20
@@ -262,11 +271,11 @@ async fn lease_stream_is_bidirectional() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
-    let client = pki.client(Role::Delivery, &[&node.address], LONG);
+    let client = pki.client(Role::Delivery, &[&node.address], LONG_TIMEOUT);
     let (ask, events) = client
         .lease(&node.address, LeaseHello::default())
         .await
@@ -306,11 +315,11 @@ async fn ten_thousand_appends_are_answered_out_of_order() {
         listener,
         address,
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         script,
     );
-    let client = pki.client(Role::Edge, &[&node.address], LONG);
-    client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let body = Bytes::from(vec![b'x'; 1024]);
     let appends = (0..10_000u128).map(|n| {
         let (client, body) = (&client, &body);
@@ -336,15 +345,15 @@ async fn cancelled_append_does_not_break_the_stream() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |id, _| match id.random() {
             1 => ScriptAction::Nothing,
             _ => CREATED,
         },
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG);
-    client.ready(LONG).await.unwrap();
+    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
+    client.ready(LONG_TIMEOUT).await.unwrap();
     let dropped = client.append(0, message(id(1), &Bytes::new()));
     assert!(
         tokio::time::timeout(Duration::from_millis(50), dropped)

@@ -1,4 +1,4 @@
-//! Clients and servers of the protocol over real sockets.
+//! Integration tests for the inter-node gRPC clients and servers over real sockets.
 
 mod client;
 mod support;

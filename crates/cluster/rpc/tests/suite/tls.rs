@@ -10,11 +10,11 @@ use rpc::tls::{Connector, endpoint};
 use rpc::{NodeTls, Role};
 use tonic::Status;
 
-use crate::support::{Pki, ScriptAction, led_by, start};
+use crate::support::{Pki, ScriptAction, single_shard_topology, start};
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn watch(connector: Connector, address: &str) -> Result<(), Status> {
+async fn call_watch_topology(connector: Connector, address: &str) -> Result<(), Status> {
     let channel = endpoint(address)
         .unwrap()
         .connect_with_connector_lazy(connector);
@@ -29,11 +29,11 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
     let (ours, theirs) = (Pki::new("mail"), Pki::new("post"));
     let node = start(
         ours.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
-    let client = theirs.client(Role::Edge, &[&node.address], SOON);
+    let client = theirs.client(Role::Edge, &[&node.address], TIMEOUT);
     let error = client
         .ready(Duration::from_millis(500))
         .await
@@ -60,12 +60,12 @@ async fn permission_error_names_the_required_role() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
-    let edge = pki.client(Role::Edge, &[&node.address], SOON);
-    edge.ready(SOON).await.unwrap();
+    let edge = pki.client(Role::Edge, &[&node.address], TIMEOUT);
+    edge.ready(TIMEOUT).await.unwrap();
     let status = edge
         .lease(&node.address, LeaseHello::default())
         .await
@@ -83,11 +83,11 @@ async fn a_client_talks_only_to_queue_nodes() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Delivery, "x"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
-    let error = watch(Connector::new(pki.node(Role::Edge, "e")), &node.address)
+    let error = call_watch_topology(Connector::new(pki.node(Role::Edge, "e")), &node.address)
         .await
         .unwrap_err();
     let text = describe_status(&error);
@@ -104,12 +104,12 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
     let tls = std::sync::Arc::new(NodeTls::load(&dir).unwrap());
     let node = start(
         tls.clone(),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
     let edge = pki.node(Role::Edge, "e");
-    let to = |name| watch(Connector::to_node(edge.clone(), name), &node.address);
+    let to = |name| call_watch_topology(Connector::to_node(edge.clone(), name), &node.address);
     to("1").await.unwrap();
     let error = describe_status(&to("2").await.unwrap_err());
     assert!(
@@ -145,7 +145,7 @@ async fn stalled_handshakes_do_not_block_others() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
-        |me| led_by(me, 1, &[me]),
+        |me| single_shard_topology(me, 1, &[me]),
         |_, _| ScriptAction::Nothing,
     )
     .await;
@@ -154,7 +154,7 @@ async fn stalled_handshakes_do_not_block_others() {
         silent.push(tokio::net::TcpStream::connect(&node.address).await.unwrap());
     }
     let edge = Connector::new(pki.node(Role::Edge, "e"));
-    tokio::time::timeout(SOON, watch(edge, &node.address))
+    tokio::time::timeout(TIMEOUT, call_watch_topology(edge, &node.address))
         .await
         .unwrap()
         .unwrap();

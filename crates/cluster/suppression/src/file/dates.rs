@@ -14,9 +14,9 @@ const WEEKDAYS: &str = "monday tuesday wednesday thursday friday saturday sunday
 /// How to read a date such as 01/02/2024.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DateOrder {
-    /// As 1 February.
+    /// Day before month: 01/02/2024 is 1 February.
     DayFirst,
-    /// As 2 January.
+    /// Month before day: 01/02/2024 is 2 January.
     MonthFirst,
 }
 
@@ -24,7 +24,7 @@ pub enum DateOrder {
 /// given.
 pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, RowError> {
     let found = match order {
-        Some(order) => read(text, order),
+        Some(order) => parse_with_order(text, order),
         None => match parse_both_orders(text) {
             (Some(one), Some(other)) if one != other => {
                 return Err(RowError::AmbiguousDate(text.to_owned()));
@@ -36,7 +36,7 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, RowErro
 }
 
 /// Returns the day/month order of a date that is valid in only one order.
-pub(super) fn order_of(text: &str) -> Option<DateOrder> {
+pub(super) fn detect_order(text: &str) -> Option<DateOrder> {
     match parse_both_orders(text) {
         (Some(_), None) => Some(DateOrder::DayFirst),
         (None, Some(_)) => Some(DateOrder::MonthFirst),
@@ -50,13 +50,13 @@ pub(super) fn is_date(text: &str) -> bool {
 
 fn parse_both_orders(text: &str) -> (Option<u64>, Option<u64>) {
     (
-        read(text, DateOrder::DayFirst),
-        read(text, DateOrder::MonthFirst),
+        parse_with_order(text, DateOrder::DayFirst),
+        parse_with_order(text, DateOrder::MonthFirst),
     )
 }
 
-fn read(text: &str, order: DateOrder) -> Option<u64> {
-    if let Some(ms) = number(text) {
+fn parse_with_order(text: &str, order: DateOrder) -> Option<u64> {
+    if let Some(ms) = parse_numeric_date(text) {
         return Some(ms);
     }
     let text = text.to_ascii_lowercase();
@@ -77,7 +77,7 @@ fn read(text: &str, order: DateOrder) -> Option<u64> {
 
 /// Parses a spreadsheet serial number, or Unix time in seconds or milliseconds, depending on the
 /// digit count.
-fn number(text: &str) -> Option<u64> {
+fn parse_numeric_date(text: &str) -> Option<u64> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     if !whole
         .bytes()

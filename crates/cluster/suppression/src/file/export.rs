@@ -4,9 +4,9 @@ use message::escape;
 
 use crate::entry::{Entry, format_time};
 
-/// Spreadsheets treat a cell starting with one of these as a formula. A leading apostrophe escapes
-/// them, and itself.
-const ESCAPED: [char; 5] = ['=', '+', '-', '@', '\''];
+/// Characters that make a spreadsheet treat a cell as a formula, plus the apostrophe used to escape
+/// them. A cell starting with one of these gets a leading apostrophe.
+const FORMULA_PREFIXES: [char; 5] = ['=', '+', '-', '@', '\''];
 
 /// Writes the entries as CSV with a header row, readable by [`import`](super::import()).
 ///
@@ -41,11 +41,11 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// Keeps a spreadsheet from reading the text as a formula, and escapes direction overrides and the
-/// like.
+/// Escapes text so that a spreadsheet does not read it as a formula. Also escapes misleading
+/// Unicode characters such as direction overrides.
 ///
-/// Where the list separator is a semicolon, a spreadsheet starts a cell after each one, so those
-/// places are escaped too.
+/// In locales whose list separator is a semicolon, a spreadsheet starts a new cell after each
+/// semicolon, so the text after each one is escaped too.
 pub fn escape_cell(cell: &str) -> String {
     let escape_part = |part: &str| {
         if needs_escape(part) {
@@ -54,7 +54,8 @@ pub fn escape_cell(cell: &str) -> String {
             part.to_owned()
         }
     };
-    // Text that already looks like an escape must survive the import as it is.
+    // Escape the backslash of text that already looks like `\uXXXX`, so that an import restores the
+    // text unchanged.
     let mut text = String::with_capacity(cell.len());
     for (at, c) in cell.char_indices() {
         match c {
@@ -100,7 +101,8 @@ fn escaped_char(text: &str) -> Option<(char, usize)> {
 }
 
 fn needs_escape(part: &str) -> bool {
-    part.trim_start_matches([' ', '"']).starts_with(ESCAPED)
+    part.trim_start_matches([' ', '"'])
+        .starts_with(FORMULA_PREFIXES)
 }
 
 #[cfg(test)]

@@ -5,59 +5,62 @@ use csv::StringRecord;
 use events::Reason;
 use message::EnhancedCode;
 
-use super::layout::{Column, Layout, keyword, parse_cause};
+use super::layout::{Column, Layout, normalize_keyword, parse_cause};
 use crate::entry::Cause;
 
-/// Words that indicate a full mailbox. It is classified like a disabled mailbox, but it recovers.
+/// Words in an SMTP reply that indicate a full mailbox. Such replies are classified like a disabled
+/// mailbox, but the condition is temporary, so the address is not suppressed.
 const MAILBOX_FULL: [&str; 6] = ["quota", "overquota", "full", "space", "storage", "size"];
 
-/// Postmark's bounce types that do not show an address to be invalid, as keywords.
+/// Postmark's bounce types that do not prove an address invalid, in lowercase and separated by
+/// spaces.
 const POSTMARK_OTHER_TYPES: &str = "addresschange autoresponder blocked challengeverification \
     dmarcpolicy dnserror inbounderror openrelaytest smtpapierror spamnotification subscribe \
     templaterenderingfailed unconfirmed virusnotification";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(super) enum ImportDecision {
     Import,
-    /// A permanent rejection with an unknown cause.
+    /// Import the row with a warning: it describes a permanent rejection with an unknown cause.
     ImportWithWarning,
-    /// The address may well be valid.
+    /// Do not import the row, because the address may be valid.
     Skip,
 }
 
 /// Decides whether to import a row. Set `is_failure` if the row is known to describe a failure even
 /// without a status code.
-pub(super) fn decide(layout: &Layout, row: &StringRecord, is_failure: bool) -> Decision {
+pub(super) fn decide(layout: &Layout, row: &StringRecord, is_failure: bool) -> ImportDecision {
     let cell = |column| layout.cell(row, column);
     if !cell(Column::Cause).is_empty() {
-        return Decision::Import;
+        return ImportDecision::Import;
     }
     let (reason, status) = (cell(Column::Reason), cell(Column::Status));
     let is_postmark = !cell(Column::BounceMarker).is_empty();
     // Postmark still sends to the address, or somebody has reactivated it.
-    let is_active = is_postmark && keyword(cell(Column::Inactive)) == "false";
+    let is_active = is_postmark && normalize_keyword(cell(Column::Inactive)) == "false";
     let skip = match parse_cause(reason).or_else(|| parse_cause(status)) {
         Some(Cause::Bounce | Cause::Manual) => is_active,
         Some(_) => false,
         None => {
-            if let Some(decision) = by_reply(status, reason) {
+            if let Some(decision) = decide_from_reply(status, reason) {
                 return decision;
             }
-            let kind = keyword(reason);
+            let kind = normalize_keyword(reason);
             let is_other_type = POSTMARK_OTHER_TYPES.split(' ').any(|other| other == kind);
             let is_soft = matches!(kind.as_str(), "softbounce" | "transient");
             is_failure || is_active || is_soft || is_postmark && is_other_type
         }
     };
     if skip {
-        Decision::Skip
+        ImportDecision::Skip
     } else {
-        Decision::Import
+        ImportDecision::Import
     }
 }
 
-/// Decides based on the SMTP reply. Returns `None` if neither cell has a status code or reply code.
-fn by_reply(status: &str, text: &str) -> Option<Decision> {
+/// Decides from the SMTP reply in a row's `status` and `text` cells whether to import the row.
+/// Returns `None` if neither cell has a reply code or enhanced status code.
+fn decide_from_reply(status: &str, text: &str) -> Option<ImportDecision> {
     let mut words = text.split([' ', '-']);
     let code = words.next().and_then(reply_code).or(reply_code(status));
     let quoted = words.next().and_then(EnhancedCode::parse);
@@ -71,10 +74,11 @@ fn by_reply(status: &str, text: &str) -> Option<Decision> {
         .map(|status| status.to_string())
         .unwrap_or_default();
     if code / 100 == 4 || enhanced.starts_with('4') {
-        return Some(Decision::Skip);
+        return Some(ImportDecision::Skip);
     }
     let lower = text.to_ascii_lowercase();
-    // Whole words only: "Workspace" and "successfully" say nothing about a full mailbox.
+    // Match whole words only, so that "Workspace" and "successfully" do not match "space" and
+    // "full".
     let words: Vec<&str> = lower
         .split_whitespace()
         .filter(|word| !word.contains('@'))
@@ -85,12 +89,14 @@ fn by_reply(status: &str, text: &str) -> Option<Decision> {
         .iter()
         .any(|word| word.starts_with("block") || matches!(*word, "banned" | "sender"));
     Some(match smtp::client::reason(code, &enhanced, text) {
-        Reason::UnknownRecipient | Reason::UnknownDomain => Decision::Import,
-        Reason::Mailbox if !is_full => Decision::Import,
-        Reason::Other if !is_full && !is_about_sender => Decision::ImportWithWarning,
+        Reason::UnknownRecipient | Reason::UnknownDomain => ImportDecision::Import,
+        Reason::Mailbox if !is_full => ImportDecision::Import,
+        Reason::Other if !is_full && !is_about_sender => ImportDecision::ImportWithWarning,
         // The code names an unknown recipient, and a vague "access denied" does not disprove it.
-        Reason::Policy if enhanced == "5.1.1" && !is_about_sender => Decision::ImportWithWarning,
-        _ => Decision::Skip,
+        Reason::Policy if enhanced == "5.1.1" && !is_about_sender => {
+            ImportDecision::ImportWithWarning
+        }
+        _ => ImportDecision::Skip,
     })
 }
 

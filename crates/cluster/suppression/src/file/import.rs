@@ -8,9 +8,9 @@ use events::EventId;
 use super::dates::{self, DateOrder};
 use super::error::{ImportError, RowError};
 use super::export::unescape;
-use super::failure::{self, Decision};
+use super::failure::{self, ImportDecision};
 use super::json::{self, JsonError, SendGridList};
-use super::layout::{Column, Layout, keyword, parse_cause};
+use super::layout::{Column, Layout, normalize_keyword, parse_cause};
 use super::text::{Rows, decode};
 use crate::entry::{Cause, Entry, clean_text, normalize_address, normalize_tenant};
 
@@ -37,7 +37,7 @@ pub struct Import {
     pub entries: Vec<Entry>,
     /// One message per invalid row, with its line (or JSON record number) and the reason.
     pub invalid: Vec<String>,
-    /// Assumptions that the user should know of.
+    /// Warnings about assumptions made during the import, to be shown to the user.
     pub warnings: Vec<String>,
 }
 
@@ -101,7 +101,8 @@ pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, ImportError>
     Ok(collector.finish())
 }
 
-/// Reads each record like a row whose header is the record's field names.
+/// Imports a JSON suppression list, treating each object as a CSV row whose header is the object's
+/// field names.
 fn read_json(
     text: &str,
     options: Options<'_>,
@@ -124,7 +125,8 @@ fn read_json(
                         cause.as_str()
                     ));
                 }
-                // Postmark's bounces have a dozen fields, and none says when an entry ends.
+                // Do not warn about ignored fields of known providers. Postmark's bounce records
+                // have a dozen fields, and none is an expiry time.
                 if list.is_none() && layout.cell(&row, Column::BounceMarker).is_empty() {
                     ignored.extend(layout.ignored.iter().cloned());
                 }
@@ -177,7 +179,7 @@ struct Collector {
     doubtful: WarningTally,
 }
 
-/// Rows that share one warning.
+/// Counts the imported rows that trigger the same warning, and remembers the first.
 #[derive(Default)]
 struct WarningTally {
     count: usize,
@@ -202,14 +204,14 @@ impl Collector {
     fn add(&mut self, reader: &RowReader<'_>, row: &StringRecord, place: &str) {
         let is_failure = reader.list == Some(SendGridList::BouncesOrBlocks);
         let decision = failure::decide(&reader.layout, row, is_failure);
-        if decision == Decision::Skip {
+        if decision == ImportDecision::Skip {
             self.skipped
                 .add(place, reader.layout.cell(row, Column::Address));
             return;
         }
         match reader.entry(row) {
             Ok(entry) => {
-                if decision == Decision::ImportWithWarning {
+                if decision == ImportDecision::ImportWithWarning {
                     self.doubtful.add(place, &entry.address);
                 }
                 self.imported.entries.push(entry);
@@ -239,7 +241,8 @@ impl Collector {
 /// Returns the day/month order if all unambiguous dates agree on one.
 fn infer_date_order(layout: &Layout, rows: &Rows) -> Option<DateOrder> {
     let cells = rows.iter().flat_map(|(_, row)| {
-        [Column::Created, Column::Expires].map(|column| dates::order_of(layout.cell(&row, column)))
+        [Column::Created, Column::Expires]
+            .map(|column| dates::detect_order(layout.cell(&row, column)))
     });
     let mut orders = cells.flatten();
     let first = orders.next()?;
@@ -311,12 +314,14 @@ impl RowReader<'_> {
         }
         let (reason, status) = (cell(Column::Reason), cell(Column::Status));
         Ok(match parse_cause(reason).or_else(|| parse_cause(status)) {
-            // Postmark has no reason of its own for unsubscribing.
-            Some(Cause::Manual) if keyword(cell(Column::Origin)) == "recipient" => {
+            // Postmark has no separate reason for an unsubscribe. It reports a manual suppression
+            // that originated from the recipient.
+            Some(Cause::Manual) if normalize_keyword(cell(Column::Origin)) == "recipient" => {
                 Cause::Unsubscribe
             }
             Some(cause) => cause,
-            // SendGrid gives the host's status and reply.
+            // SendGrid's bounce lists contain the receiving server's status code and reply instead
+            // of a cause.
             None if status.starts_with(['4', '5']) || reason.starts_with("55") => {
                 self.options.cause.unwrap_or(Cause::Bounce)
             }

@@ -3,11 +3,11 @@
 use csv::StringRecord;
 use serde_json::{Deserializer, Map, Value};
 
-use super::layout::keyword;
+use super::layout::normalize_keyword;
 
-/// The fields in which a page holds its records, as keywords: two of SES, two of Postmark, and
-/// SendGrid's. PowerShell wraps an array in `value`.
-const LISTS: [&str; 6] = [
+/// Lowercased names of the JSON fields that hold the records in an API response: two for SES, two
+/// for Postmark and one for SendGrid. PowerShell wraps an array in `value`.
+const RECORD_LIST_FIELDS: [&str; 6] = [
     "suppresseddestinationsummaries",
     "suppresseddestination",
     "suppressions",
@@ -21,7 +21,8 @@ const LISTS: [&str; 6] = [
 #[error("invalid JSON: {0}; correct the file, or export the list again")]
 pub struct JsonError(#[from] serde_json::Error);
 
-/// SendGrid's records do not name their list, but each list has its own set of fields.
+/// The SendGrid suppression list that a record came from. Records do not name their list, so it is
+/// inferred from their set of fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SendGridList {
     BouncesOrBlocks,
@@ -46,7 +47,8 @@ impl SendGridList {
     }
 }
 
-/// Whether the text is meant as JSON. A title or an address may begin with a bracket too.
+/// Returns whether the text looks like JSON. Checks more than the first character, because a CSV
+/// title or an address may also begin with a bracket.
 pub(super) fn is_json(text: &str) -> bool {
     let text = strip_code_fence(text).trim_start();
     if let Some(rest) = text.strip_prefix('[') {
@@ -68,15 +70,16 @@ fn strip_code_fence(text: &str) -> &str {
     }
 }
 
-/// Calls `each` with the field names and the values of every record, in any number of pages.
-/// Returns whether the pages say that the provider has more records.
+/// Calls `each` with the field names and values of every record in `text`, which may hold several
+/// concatenated API response pages. Returns whether the pages indicate that the provider has more
+/// records.
 pub(super) fn read(
     text: &str,
     each: &mut dyn FnMut(StringRecord, StringRecord),
 ) -> Result<bool, JsonError> {
     // Each of several concatenated files may begin with a byte order mark.
     let text = strip_code_fence(text).replace('\u{feff}', "");
-    let mut pages = Pages {
+    let mut pages = RecordVisitor {
         each,
         records: 0,
         total: 0,
@@ -88,7 +91,7 @@ pub(super) fn read(
     Ok(pages.has_next_token || pages.records < pages.total)
 }
 
-struct Pages<'a> {
+struct RecordVisitor<'a> {
     each: &'a mut dyn FnMut(StringRecord, StringRecord),
     records: u64,
     /// Postmark's count of the records on all pages.
@@ -97,8 +100,9 @@ struct Pages<'a> {
     has_next_token: bool,
 }
 
-impl Pages<'_> {
-    /// The parser's limit of 128 levels bounds the recursion.
+impl RecordVisitor<'_> {
+    /// Finds the records in a JSON value recursively. The JSON parser's limit of 128 levels bounds
+    /// the recursion.
     fn visit(&mut self, value: Value) {
         match value {
             Value::Null => {}
@@ -114,7 +118,8 @@ impl Pages<'_> {
 
     fn object(&mut self, fields: Map<String, Value>) {
         let is_list = |name: &str, value: &Value| {
-            (value.is_array() || value.is_object()) && LISTS.contains(&keyword(name).as_str())
+            (value.is_array() || value.is_object())
+                && RECORD_LIST_FIELDS.contains(&normalize_keyword(name).as_str())
         };
         if !fields.iter().any(|(name, value)| is_list(name, value)) {
             self.record(fields);

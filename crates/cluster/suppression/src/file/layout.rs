@@ -8,9 +8,10 @@ use super::error::ImportError;
 use super::text::Rows;
 use crate::entry::{Cause, clean_text, normalize_address};
 
-/// Lines within which the table must start. Titles and export details take a handful.
+/// Maximum number of lines searched for the start of the CSV table. Titles and export details take
+/// only a few.
 pub(super) const HEAD_LINES_MAX: usize = 100;
-/// Candidate separators. On a tie, the later one wins.
+/// Candidate CSV separators. If two yield the same number of columns, the later one wins.
 const SEPARATORS: &[u8] = b"|\t;,";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,14 +29,15 @@ pub(super) enum Column {
     Note,
     /// Used as the creation time if the row has no other.
     BouncedAt,
-    /// A column that Postmark's list of bounces has. Other lists may have it too.
+    /// A column whose presence suggests a Postmark bounce list, although other lists may have it
+    /// too.
     BounceMarker,
     /// Whether Postmark stopped sending to the address.
     Inactive,
 }
 
-/// Header names for each column, normalized by `keyword`, in order of preference.
-const NAMES: [(Column, &str); 14] = [
+/// Header names for each column, normalized by `normalize_keyword`, in order of preference.
+const COLUMN_HEADER_NAMES: [(Column, &str); 14] = [
     (
         Column::Address,
         "emailaddress email emailaddresses emails recipientemail emailadresse recipient mail address",
@@ -63,7 +65,7 @@ const NAMES: [(Column, &str); 14] = [
 
 pub(super) struct Layout {
     pub(super) separator: u8,
-    /// Lines above the table, whose first row may be a header.
+    /// Number of title lines above the table, not counting the header row.
     pub(super) title_lines: usize,
     pub(super) has_header: bool,
     /// Number of cells in the table's first row.
@@ -73,8 +75,9 @@ pub(super) struct Layout {
     columns: Vec<(Column, usize)>,
 }
 
-/// Interprets a row as the first of the table.
-type Columns = fn(&StringRecord) -> Option<Vec<(Column, usize)>>;
+/// A function that maps known columns to cell indexes, given the table's first row. Returns `None`
+/// if it finds no address column.
+type ColumnDetector = fn(&StringRecord) -> Option<Vec<(Column, usize)>>;
 
 impl Layout {
     fn new(row: &StringRecord, columns: Vec<(Column, usize)>, has_header: bool) -> Layout {
@@ -110,7 +113,7 @@ impl Layout {
             .filter(|rest| rest.len() == 1);
         let separators = declared.map_or(SEPARATORS, str::as_bytes);
         let at_line = |number: usize, has_header: bool| {
-            let columns: Columns = if has_header {
+            let columns: ColumnDetector = if has_header {
                 columns_by_name
             } else {
                 columns_by_content
@@ -126,7 +129,7 @@ impl Layout {
             });
             layouts.max_by_key(|layout| layout.width)
         };
-        // A title may look like a header, so the last one above the data counts.
+        // A title line may look like a header row, so use the last candidate above the data.
         let mut header = None;
         for (number, line) in lines.iter().enumerate() {
             if !line.contains('@') {
@@ -152,9 +155,9 @@ impl Layout {
 }
 
 fn columns_by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
-    let cells: Vec<String> = row.iter().map(keyword).collect();
+    let cells: Vec<String> = row.iter().map(normalize_keyword).collect();
     let mut columns = Vec::new();
-    for (column, names) in NAMES {
+    for (column, names) in COLUMN_HEADER_NAMES {
         let at = names.split(' ').find_map(|name| {
             cells
                 .iter()
@@ -170,7 +173,7 @@ fn columns_by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
     let mut columns = vec![(Column::Address, addresses.next()?)];
     let reason = row.iter().position(|cell| parse_cause(cell).is_some());
     columns.extend(reason.map(|at| (Column::Reason, at)));
-    // A bare number could be anything.
+    // Without a header, do not treat a plain number as a date, since it could mean anything.
     let created = row
         .iter()
         .position(|cell| cell.trim().parse::<f64>().is_err() && dates::is_date(cell.trim()));
@@ -179,7 +182,7 @@ fn columns_by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
 }
 
 /// Normalizes text to lowercase letters and digits.
-pub(super) fn keyword(text: &str) -> String {
+pub(super) fn normalize_keyword(text: &str) -> String {
     text.nfkc()
         .filter(|c| c.is_alphanumeric())
         .flat_map(char::to_lowercase)
@@ -188,7 +191,7 @@ pub(super) fn keyword(text: &str) -> String {
 
 /// Parses a cause from Postroad's or a provider's name for it.
 pub(super) fn parse_cause(text: &str) -> Option<Cause> {
-    match keyword(text).as_str() {
+    match normalize_keyword(text).as_str() {
         "manual" | "manualsuppression" | "manuallydeactivated" => Some(Cause::Manual),
         "bounce" | "bounced" | "hardbounce" | "invalid" | "bademailaddress" => Some(Cause::Bounce),
         "complaint" | "complained" | "spamcomplaint" | "spamreport" | "spam" => {

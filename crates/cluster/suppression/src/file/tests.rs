@@ -3,7 +3,7 @@
 use super::{DateOrder, Options, export, import};
 use crate::entry::{Cause, Entry, format_time};
 
-const SHOP: Options<'static> = Options {
+const SHOP_TENANT_OPTIONS: Options<'static> = Options {
     tenant: "shop",
     only_this_tenant: true,
     cause: None,
@@ -36,7 +36,7 @@ fn provider_reasons_map_to_causes() {
             "{}/../../../tests/examples/suppression/{name}.csv",
             env!("CARGO_MANIFEST_DIR")
         );
-        let entries = read(&std::fs::read(path).unwrap(), SHOP).unwrap();
+        let entries = read(&std::fs::read(path).unwrap(), SHOP_TENANT_OPTIONS).unwrap();
         assert_eq!(
             entries.iter().map(|entry| entry.cause).collect::<Vec<_>>(),
             causes,
@@ -49,7 +49,7 @@ fn provider_reasons_map_to_causes() {
 #[test]
 fn import_is_independent_of_encoding_and_layout() {
     let plain = "email,created,note\na@x.example,2024-02-01,\"Müller,;\"\"M\"\"\"\nb@x.example,2024-01-31,\n";
-    let expected = read(plain.as_bytes(), SHOP).unwrap();
+    let expected = read(plain.as_bytes(), SHOP_TENANT_OPTIONS).unwrap();
     assert_eq!((expected.len(), &*expected[0].note), (2, "Müller,;\"M\""));
     let separated = |by: &str| {
         plain
@@ -85,7 +85,7 @@ fn import_is_independent_of_encoding_and_layout() {
     );
     for file in files {
         assert_eq!(
-            read(&file, SHOP).as_ref(),
+            read(&file, SHOP_TENANT_OPTIONS).as_ref(),
             Ok(&expected),
             "{}",
             String::from_utf8_lossy(&file)
@@ -130,14 +130,18 @@ fn errors_include_the_line_number() {
         ),
     ];
     for (file, expected) in cases {
-        let error = read(file, SHOP).unwrap_err();
+        let error = read(file, SHOP_TENANT_OPTIONS).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
 }
 
 #[test]
 fn ignored_column_produces_a_warning() {
-    let warnings = |file: &str| import(file.as_bytes(), SHOP).unwrap().warnings;
+    let warnings = |file: &str| {
+        import(file.as_bytes(), SHOP_TENANT_OPTIONS)
+            .unwrap()
+            .warnings
+    };
     let found = warnings("email,Valid until,\na@x.example,2030-01-31,");
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].contains("[\"Valid until\"]"), "{found:?}");
@@ -151,7 +155,7 @@ fn options_resolve_ambiguity_and_the_longest_entry_wins() {
         cause: Some(Cause::Complaint),
         date_order: Some(DateOrder::DayFirst),
         encoding: Some("windows-1251"),
-        ..SHOP
+        ..SHOP_TENANT_OPTIONS
     };
     let entries = read(
         b"email,until\n\xff@x.example,2/1/30\n\xdf@x.example,1/2/30",
@@ -191,10 +195,10 @@ fn an_export_has_no_formula_and_imports_again() {
                 "{text}"
             );
         }
-        assert_eq!(read(text.as_bytes(), SHOP).unwrap(), entries);
+        assert_eq!(read(text.as_bytes(), SHOP_TENANT_OPTIONS).unwrap(), entries);
     }
     assert!(
-        read(export(&[]).unwrap().as_bytes(), SHOP)
+        read(export(&[]).unwrap().as_bytes(), SHOP_TENANT_OPTIONS)
             .unwrap()
             .is_empty()
     );

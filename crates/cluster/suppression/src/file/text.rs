@@ -56,7 +56,7 @@ fn detect(bytes: &[u8]) -> &'static Encoding {
     }
 }
 
-/// Rows that are ready for the CSV reader.
+/// CSV text that has been preprocessed and can be iterated as rows with line numbers.
 pub(super) struct Rows {
     text: String,
     separator: u8,
@@ -81,7 +81,8 @@ impl Rows {
                 ('"', None) if at_start => opened = Some(line),
                 ('"', Some(first_line)) => match chars.peek().copied() {
                     Some('"') => text.extend(chars.next()),
-                    // This quote opens a cell of a later row.
+                    // This quote appears to open a cell in a later row, so the earlier quote was
+                    // never closed.
                     Some(next) if first_line < line && next != ' ' && !ends_cell(next) => break,
                     _ => opened = None,
                 },
@@ -109,13 +110,14 @@ impl Rows {
             .flexible(true)
             .delimiter(self.separator)
             .from_reader(bytes);
-        // A flexible reader of UTF-8 in memory has no errors.
+        // With `flexible` set, reading UTF-8 from memory cannot fail.
         reader
             .into_records()
             .map_while(Result::ok)
             .filter_map(move |row| {
                 let position = row.position()?;
-                // The position is that before the empty lines which the reader skipped.
+                // The reported position precedes any empty lines that the reader skipped, so count
+                // those too.
                 let skipped = bytes[position.byte() as usize..]
                     .iter()
                     .take_while(|byte| **byte == b'\n')

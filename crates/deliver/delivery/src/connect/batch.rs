@@ -1,6 +1,7 @@
-//! Splitting the recipients of an item over several transactions with one host.
+//! Splits the recipients of a queue item over several SMTP transactions with one host.
 //!
-//! A transaction is for the first open recipients, so its outcome may be shorter than their list.
+//! Each transaction covers a prefix of the pending recipients, so its outcome may have fewer
+//! entries than the pending list.
 
 use std::collections::HashSet;
 
@@ -30,7 +31,8 @@ pub(crate) fn remaining_recipients(
 ) -> HashSet<u32> {
     let all = &outcome.recipients;
     let is_lost = |one: &RecipientOutcome| one.verdict == Verdict::Deferred && one.reply.is_none();
-    // A possibly delivered item must be settled, because it could be released while waiting for a
+    // An ambiguous result or a lost connection ends the attempt. An item that may have been
+    // delivered must be settled now, because it could be returned to the queue while waiting for a
     // connection.
     let ends_attempt = |one: &RecipientOutcome| one.ambiguous || is_lost(one);
     if all.is_empty() || all.iter().any(ends_attempt) || session_wide_rejection(outcome).is_some() {
@@ -38,19 +40,19 @@ pub(crate) fn remaining_recipients(
     }
     // If the host accepted no recipient, a shorter list would not help (RFC 5321 section
     // 4.5.3.1.10).
-    let took_some = all.iter().any(|one| one.verdict == Verdict::Delivered);
-    let is_left = |n: &usize| {
+    let any_delivered = all.iter().any(|one| one.verdict == Verdict::Delivered);
+    let is_remaining = |n: &usize| {
         all.get(*n)
-            .is_none_or(|one| took_some && is_too_many_recipients(one))
+            .is_none_or(|one| any_delivered && is_too_many_recipients(one))
     };
-    let left = (0..open.len()).filter(is_left);
+    let left = (0..open.len()).filter(is_remaining);
     left.map(|n| open[n].recipient).collect()
 }
 
 /// Returns whether a recipient was deferred for exceeding the per-transaction limit. A full mailbox
 /// (RFC 3463 X.2.2) or disk (X.3.1) uses the same reply codes, but would fail again.
 fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
-    let says_so = |reply: &Reply| {
+    let indicates_limit = |reply: &Reply| {
         let has_code =
             matches!(reply.code, 452 | 552) && reply.enhanced.is_none_or(|code| code.subject == 5);
         (has_code || outcome.scope == FailureScope::Session)
@@ -58,5 +60,5 @@ fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
     };
     outcome.stage == Stage::Rcpt
         && outcome.verdict == Verdict::Deferred
-        && outcome.reply.as_ref().is_some_and(says_so)
+        && outcome.reply.as_ref().is_some_and(indicates_limit)
 }

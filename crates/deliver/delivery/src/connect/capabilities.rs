@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Maximum hosts in each of the two sets, at about 50 bytes each. A full set is cleared.
+/// Maximum number of hosts in each of the two caches (TLS seen, BDAT failed), at about 50 bytes per
+/// host. A full cache is cleared.
 const HOSTS_MAX: usize = 100_000;
 /// How long to use DATA for a host after BDAT failed. Each retry of BDAT may delay a message.
 const BDAT_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
@@ -39,7 +40,7 @@ impl HostCapabilityCache {
         hosts.insert(host, now + BDAT_RETRY_DELAY);
     }
 
-    pub(crate) fn may_chunk(&self, host: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn may_use_bdat(&self, host: SocketAddr, now: Instant) -> bool {
         let hosts = self.without_chunking.lock();
         hosts.get(&host).is_none_or(|until| now >= *until)
     }

@@ -1,5 +1,5 @@
-//! Drives one `smtp::client::Session` over one socket. Knows nothing about messages; the session's
-//! questions go to the caller.
+//! Drives one `smtp::client::Session` over one socket. Anything that the session needs to know
+//! about messages is requested from the caller.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -45,13 +45,13 @@ const PLAINTEXT_FALLBACK_MAX: Duration = Duration::from_secs(60);
 /// An event from the SMTP session that the caller must handle.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The session needs an answer, now or later.
+    /// The SMTP session needs input from the caller, who supplies it now or later with `answer`.
     Ask(Question),
     /// A transaction completed.
     Done(Outcome),
     /// The session ended without a transaction.
     Broken(Failure),
-    /// Call [`Connection::start_tls`].
+    /// The host accepted STARTTLS. The caller must call [`Connection::start_tls`].
     StartTls,
     /// The caller's `interrupt` future completed.
     Interrupted,
@@ -63,13 +63,13 @@ pub(crate) enum Event {
 pub(crate) struct Connection {
     session: Session,
     socket: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    read: BytesMut,
+    read_buffer: BytesMut,
     write_buffer: BytesMut,
     write_timeout: Duration,
     opened: Instant,
     /// The remote host.
     pub(crate) hop: Hop,
-    /// How long the TCP connection took.
+    /// Time taken to establish the TCP connection, in milliseconds.
     pub(crate) connect_ms: u32,
     /// TLS version, cipher and whether the certificate was verified. Empty for plaintext.
     pub(crate) tls: String,
@@ -77,7 +77,7 @@ pub(crate) struct Connection {
     pub(crate) ca_bundles: Vec<CaBundle>,
     /// Why TLS failed although the host offers it. Otherwise empty.
     pub(crate) tls_failure: String,
-    /// Why the lack of TLS is noteworthy. Otherwise empty.
+    /// Why the connection uses plaintext, if that is worth reporting. Otherwise empty.
     pub(crate) plaintext_reason: &'static str,
     /// The credentials used to authenticate.
     pub(crate) login: Option<Login>,
@@ -152,8 +152,8 @@ impl Connection {
         let config = hello::with_local_address(&socket, config);
         let (session, socket, tls) = match hop.tls {
             TlsPolicy::Implicit => {
-                let own = login.and_then(|login| login.certificate.as_ref());
-                let secured = tls.handshake(&hop, own, socket).await;
+                let client_certificate = login.and_then(|login| login.certificate.as_ref());
+                let secured = tls.handshake(&hop, client_certificate, socket).await;
                 let (socket, tls) = secured.map_err(|error| OpenError::Tls(error.to_string()))?;
                 (Session::over_tls(config, now()), Either::Right(socket), tls)
             }
@@ -166,7 +166,7 @@ impl Connection {
         Ok(Connection {
             session,
             socket,
-            read,
+            read_buffer: read,
             write_buffer,
             write_timeout,
             opened: start,
@@ -184,7 +184,7 @@ impl Connection {
 
     /// The first non-SMTP line that the peer sent. Log it, but never show it to tenants.
     pub(crate) fn unexpected_line(&self) -> Option<&str> {
-        self.session.noise()
+        self.session.non_reply_line()
     }
 
     /// Returns the SMTP extensions that the host advertised.
@@ -202,8 +202,9 @@ impl Connection {
         self.session.uses_chunks()
     }
 
-    /// See [`Session::pipelining_failed`].
-    pub(crate) fn lost_count(&self) -> bool {
+    /// Returns whether command pipelining failed on this connection. See
+    /// [`Session::pipelining_failed`].
+    pub(crate) fn pipelining_failed(&self) -> bool {
         self.session.pipelining_failed()
     }
 
@@ -211,13 +212,14 @@ impl Connection {
     /// (RFC 3207 section 4.2).
     pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, StartTlsError> {
         self.flush().await;
-        self.read.clear();
+        self.read_buffer.clear();
         let Either::Left(socket) = self.socket else {
             return Err(StartTlsError::Nested);
         };
-        let own = self.login.as_ref();
-        let own = own.and_then(|login| login.certificate.as_ref());
-        let (socket, facts): TlsConnection = tls.handshake(&self.hop, own, socket).await?;
+        let client_certificate = self.login.as_ref();
+        let client_certificate = client_certificate.and_then(|login| login.certificate.as_ref());
+        let (socket, facts): TlsConnection =
+            tls.handshake(&self.hop, client_certificate, socket).await?;
         self.socket = Either::Right(socket);
         self.tls = facts;
         self.session.answer(Answer::Secured, now());
@@ -228,8 +230,8 @@ impl Connection {
     pub(crate) fn attempt_info(&self, start: Instant) -> AttemptInfo {
         AttemptInfo {
             tls: self.tls.clone(),
-            no_tls: self.tls_failure.clone(),
-            in_clear: self.plaintext_reason,
+            tls_failure: self.tls_failure.clone(),
+            plaintext_reason: self.plaintext_reason,
             dsn: self.session.extensions().dsn,
             ..AttemptInfo::for_hop(&self.hop, self.connect_ms, millis(now() - start))
         }
@@ -245,9 +247,10 @@ impl Connection {
     /// Returns whether the session failed right after this relay presented its certificate. That is
     /// how a TLS 1.3 server rejects one.
     pub(crate) fn is_client_certificate_rejection(&self, failure: &Failure) -> bool {
-        let own = self.login.as_ref();
-        let own = own.and_then(|login| login.certificate.as_ref());
-        own.is_some_and(ClientCertificate::was_presented) && self.is_tls_failure(failure)
+        let client_certificate = self.login.as_ref();
+        let client_certificate = client_certificate.and_then(|login| login.certificate.as_ref());
+        client_certificate.is_some_and(ClientCertificate::was_presented)
+            && self.is_tls_failure(failure)
     }
 
     /// Returns whether this is a plaintext fallback connection that should close because it is
@@ -256,7 +259,7 @@ impl Connection {
         !self.tls_failure.is_empty() && (idle || now() - self.opened >= PLAINTEXT_FALLBACK_MAX)
     }
 
-    /// Answers a question.
+    /// Passes the caller's answer to the SMTP session's pending question.
     pub(crate) fn answer(&mut self, answer: Answer) {
         self.session.answer(answer, now());
     }
@@ -284,10 +287,10 @@ impl Connection {
                         self.flush().await;
                         continue;
                     }
-                    self.read.reserve(READ_BYTES);
+                    self.read_buffer.reserve(READ_BYTES);
                     tokio::select! {
                         biased;
-                        got = self.socket.read_buf(&mut self.read) => self.took(got),
+                        read_result = self.socket.read_buf(&mut self.read_buffer) => self.handle_read(read_result),
                         () = tokio::time::sleep_until(until.into()) => self.session.tick(now()),
                         () = &mut interrupt => return Event::Interrupted,
                     }
@@ -296,8 +299,8 @@ impl Connection {
         }
     }
 
-    fn took(&mut self, got: std::io::Result<usize>) {
-        match got {
+    fn handle_read(&mut self, read_result: std::io::Result<usize>) {
+        match read_result {
             Ok(0) => self
                 .session
                 .connection_lost("the next hop closed the connection", now()),
@@ -324,8 +327,8 @@ impl Connection {
         }
     }
 
-    /// Flushes a large buffer. Call before a time-sensitive decision, so that a slow write cannot
-    /// make it stale.
+    /// Flushes the write buffer if it is more than half full. Call this before a time-sensitive
+    /// decision, so that a slow write cannot make the decision stale.
     pub(crate) async fn flush_if_long(&mut self) {
         if self.write_buffer.len() > WRITE_BUFFER_BYTES / 2 {
             self.flush().await;
@@ -367,21 +370,21 @@ impl Connection {
     async fn write_while_reading(&mut self, mut bytes: BytesMut) -> std::io::Result<()> {
         let mut reads = true;
         while !bytes.is_empty() {
-            self.read.reserve(READ_BYTES);
-            let (socket, read) = (&mut self.socket, &mut self.read);
+            self.read_buffer.reserve(READ_BYTES);
+            let (socket, read) = (&mut self.socket, &mut self.read_buffer);
             let step = poll_fn(|cx| {
                 let written = Pin::new(&mut *socket).poll_write(cx, &bytes);
-                let got = match reads {
+                let read_result = match reads {
                     true => poll_read_buf(Pin::new(&mut *socket), cx, read),
                     false => Poll::Pending,
                 };
-                match written.is_pending() && got.is_pending() {
+                match written.is_pending() && read_result.is_pending() {
                     true => Poll::Pending,
-                    false => Poll::Ready((written, got)),
+                    false => Poll::Ready((written, read_result)),
                 }
             });
-            let (written, got) = step.await;
-            match got {
+            let (written, read_result) = step.await;
+            match read_result {
                 Poll::Pending => {}
                 // The host may still accept data after closing its side. If not, the write fails.
                 Poll::Ready(Ok(0) | Err(_)) => reads = false,
@@ -404,10 +407,10 @@ impl Connection {
 
     /// Reads any replies that the host sent before a write failed.
     async fn read_final_replies(&mut self) {
-        let hear = async {
+        let read_replies = async {
             loop {
-                self.read.reserve(READ_BYTES);
-                match self.socket.read_buf(&mut self.read).await {
+                self.read_buffer.reserve(READ_BYTES);
+                match self.socket.read_buf(&mut self.read_buffer).await {
                     Ok(0) | Err(_) => return,
                     Ok(_) => self.feed_session(),
                 }
@@ -416,12 +419,12 @@ impl Connection {
                 }
             }
         };
-        let _ = tokio::time::timeout(FINAL_READ_TIMEOUT, hear).await;
+        let _ = tokio::time::timeout(FINAL_READ_TIMEOUT, read_replies).await;
     }
 
     /// Passes the read buffer to the session.
     fn feed_session(&mut self) {
-        let bytes = self.read.split().freeze();
+        let bytes = self.read_buffer.split().freeze();
         tracing::trace!(hop = %self.hop.address, bytes = %bytes.escape_ascii(), "received");
         self.session.feed(bytes, now());
     }

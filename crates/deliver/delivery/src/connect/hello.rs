@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use message::{Domain, Host};
-use resource::{Catalog, ProcessName};
+use resource::{Catalog, ProcessHostnames};
 use smtp::client::Config;
 use tokio::net::TcpStream;
 
@@ -17,8 +17,8 @@ const LOCAL_ADDRESS_PLACEHOLDER: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPE
 static WARNED: AtomicBool = AtomicBool::new(false);
 
 /// Returns the EHLO name for the current catalog.
-pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
-    let hostname = process.at_delivery(catalog);
+pub(crate) fn host(process: &ProcessHostnames, catalog: Option<&Catalog>) -> Host {
+    let hostname = process.for_delivery(catalog);
     let domain = Domain::parse(hostname.name).ok();
     if let Some(domain) = domain.filter(|_| hostname.qualified) {
         return Host::Domain(domain);
@@ -60,7 +60,7 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let socket = TcpStream::connect(address).await.unwrap();
             let ehlo_for = |name: &str| {
-                let config = Config::new(host(&ProcessName::explicit(name), None));
+                let config = Config::new(host(&ProcessHostnames::explicit(name), None));
                 with_local_address(&socket, Arc::new(config))
                     .host
                     .to_string()

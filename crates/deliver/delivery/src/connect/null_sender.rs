@@ -23,9 +23,9 @@ const SENDER_WORDS: [&str; 8] = [
     "<>",
 ];
 
-/// Returns the address that may replace the null sender. An unauthenticated client never chooses
-/// it, because the provider would send as that address on our account and return mail to it.
-pub(crate) fn substitute(
+/// Returns the From address if it may replace the null sender. An unauthenticated client must never
+/// choose this address, because the provider would send as it on our account and return mail to it.
+pub(crate) fn substitute_sender(
     catalog: &Catalog,
     message: &v1::HandoutMessage,
     header: &[u8],
@@ -37,7 +37,7 @@ pub(crate) fn substitute(
 
 /// Returns whether the host permanently rejected the whole transaction, possibly because of the
 /// sender.
-pub(crate) fn is_refused(outcome: &Outcome) -> bool {
+pub(crate) fn is_sender_rejected(outcome: &Outcome) -> bool {
     let names_sender = |reply: &Reply| {
         let text = reply.text.to_ascii_lowercase();
         // RFC 3463 X.1.7 and X.1.8: bad sender address.
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_bounces_nor_automatic_replies_are_invited() {
+    fn prevent_replies_sets_notify_never_and_auto_submitted() {
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope
             .recipients

@@ -12,7 +12,7 @@ use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::content::form::{ConversionStats, MessageForm};
 
-/// Chunk size for large bodies: the maximum that one Fetch returns.
+/// Chunk size in bytes for large bodies: the maximum that one Fetch RPC returns.
 const FETCH_BYTES: u32 = 1024 * 1024;
 
 /// Why a message body cannot be read now. The item is deferred.
@@ -26,11 +26,11 @@ pub(crate) enum BodyError {
     DigestMismatch,
 }
 
-/// Reads a message body from the handout, or from the queue in chunks.
-pub(crate) struct Body {
-    /// `None` if the handout has no body digest.
+/// Reads a message body, either inline from the leased item or from the queue in chunks.
+pub(crate) struct BodyReader {
+    /// Verifies the body's digest. `None` if the leased item has no digest.
     check: Option<BodyVerifier>,
-    form: MessageForm,
+    into_form: MessageForm,
     transform: Transform,
     offset: u64,
     size: u64,
@@ -43,8 +43,8 @@ enum Transform {
     Rewrite(Option<Box<Rewriter>>),
 }
 
-impl Body {
-    pub(crate) fn new(work: &DeliveryItem, form: &MessageForm) -> Body {
+impl BodyReader {
+    pub(crate) fn new(work: &DeliveryItem, form: &MessageForm) -> BodyReader {
         let message = work.handout.message.as_ref();
         let size = message.map_or(0, |message| message.size);
         let digest = message.and_then(proto::body_digest);
@@ -55,9 +55,9 @@ impl Body {
                 Transform::Rewrite(Some(Box::new(Rewriter::new(plan.clone())))),
             ),
         };
-        Body {
+        BodyReader {
             check: digest.map(BodyVerifier::new),
-            form,
+            into_form: form,
             transform,
             offset: 0,
             size,
@@ -97,7 +97,7 @@ impl Body {
             Transform::Whole => bytes,
             Transform::Rewrite(rewriter) => rewrite(rewriter, &bytes, last),
         };
-        if let MessageForm::Converted(_, written) = &mut self.form {
+        if let MessageForm::Converted(_, written) = &mut self.into_form {
             written.bytes += sent.len() as u64;
             written.eight_bit |= !sent.is_ascii();
         }
@@ -105,14 +105,14 @@ impl Body {
     }
 
     /// Returns the output form. Its size and 8-bit flag are complete once the whole body is read.
-    pub(crate) fn form(self) -> MessageForm {
-        self.form
+    pub(crate) fn into_form(self) -> MessageForm {
+        self.into_form
     }
 
     /// Verifies that the data read matches the size and digest accepted by the edge node.
     pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), BodyError> {
-        let holds = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
-        if holds && self.offset == self.size {
+        let digest_matches = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
+        if digest_matches && self.offset == self.size {
             return Ok(());
         }
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
@@ -122,11 +122,11 @@ impl Body {
     }
 }
 
-fn rewrite(rewriter: &mut Option<Box<Rewriter>>, piece: &[u8], last: bool) -> Bytes {
+fn rewrite(rewriter: &mut Option<Box<Rewriter>>, chunk: &[u8], last: bool) -> Bytes {
     let Some(mut now) = rewriter.take() else {
         return Bytes::new();
     };
-    let mut out = now.push(piece);
+    let mut out = now.push(chunk);
     match last {
         true => out.extend(now.finish()),
         false => *rewriter = Some(now),

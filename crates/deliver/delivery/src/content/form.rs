@@ -1,4 +1,5 @@
-//! The form in which a message is sent: unchanged, or converted for the next hop ([`message::mime`]).
+//! The form in which a message is sent: unchanged, or converted for the next hop
+//! ([`message::mime`]).
 //!
 //! A message that we sign is converted once before signing, to a form that every next hop accepts.
 //! Other messages are converted per next hop as needed. Both take an extra read, for the plan and
@@ -11,7 +12,7 @@ use rpc::QueueClient;
 use smtp::client::Transaction;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::{Body, BodyError};
+use crate::content::body::{BodyError, BodyReader};
 
 /// Whether and how a message is converted for sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,28 +40,28 @@ impl MessageForm {
     pub(crate) async fn for_next_hop(
         queue: &QueueClient,
         work: &DeliveryItem,
-        takes: NextHopSupport,
+        support: NextHopSupport,
     ) -> Result<MessageForm, BodyError> {
-        let takes_all = takes.eight_bit && takes.utf8_header;
-        // The queue does not know whether a body has long lines, so one that was too large for the
-        // handout is read for a plan.
+        let takes_all = support.eight_bit && support.utf8_header;
+        // The queue does not record whether a body has long lines. An inline body can be checked
+        // here, but a larger one must be fetched and analyzed.
         let inline = &work.handout.body;
         if !inline.is_empty() {
-            let mut look = ContentScan::default();
-            look.push(inline);
-            if look.is_acceptable(takes_all && message::mime::has_utf8_header(inline)) {
+            let mut scan = ContentScan::default();
+            scan.push(inline);
+            if scan.is_acceptable(takes_all && message::mime::has_utf8_header(inline)) {
                 return Ok(MessageForm::Whole);
             }
         }
-        let Some(plan) = run_survey(queue, work, Analyzer::for_next_hop(takes)).await? else {
+        let Some(plan) = analyze_body(queue, work, Analyzer::for_next_hop(support)).await? else {
             return Ok(MessageForm::Whole);
         };
-        let mut body = Body::new(
+        let mut body = BodyReader::new(
             work,
             &MessageForm::Converted(plan, ConversionStats::default()),
         );
         while !body.next(queue, work).await?.1 {}
-        Ok(body.form())
+        Ok(body.into_form())
     }
 
     /// Updates the transaction's size, 8BITMIME and SMTPUTF8 parameters to match the converted
@@ -78,29 +79,29 @@ impl MessageForm {
 ///
 /// # Errors
 /// The body is currently unreadable.
-pub(crate) async fn plan(
+pub(crate) async fn plan_conversion(
     queue: &QueueClient,
     work: &DeliveryItem,
-    takes: NextHopSupport,
+    support: NextHopSupport,
 ) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
-    run_survey(queue, work, Analyzer::new(takes)).await
+    analyze_body(queue, work, Analyzer::new(support)).await
 }
 
-async fn run_survey(
+async fn analyze_body(
     queue: &QueueClient,
     work: &DeliveryItem,
-    mut survey: Analyzer,
+    mut analyzer: Analyzer,
 ) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
-    let mut body = Body::new(work, &MessageForm::Whole);
+    let mut body = BodyReader::new(work, &MessageForm::Whole);
     let mut last = false;
     while !last {
         let bytes;
         (bytes, last) = body.next(queue, work).await?;
-        survey.push(&bytes);
+        analyzer.push(&bytes);
     }
     // A plan made from a corrupt read would damage the message.
     body.check(work)?;
-    let plan = survey.finish();
+    let plan = analyzer.finish();
     if !plan.is_needed() {
         return Ok(None);
     }

@@ -21,7 +21,7 @@ pub(crate) struct SigningResult {
     /// The form in which the message was signed and must be sent.
     pub(crate) form: MessageForm,
     /// Whether to defer the message because it must be signed and no key is available.
-    pub(crate) must_wait: bool,
+    pub(crate) must_defer: bool,
 }
 
 /// One message's lazily computed signatures: one per header edit and set of fields that the next

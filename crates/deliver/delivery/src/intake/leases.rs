@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
-use crate::content::dkim::Signatures;
+use crate::content::dkim::SignatureCache;
 use crate::housekeeping::Housekeeping;
 use crate::intake::Intake;
 use crate::limits::Limits;
@@ -27,12 +27,13 @@ use crate::route::dispatch::Dispatcher;
 
 /// Maximum events read from a stream at once.
 const EVENTS_BATCH: usize = 64;
-/// Maximum batches queued for the task. Beyond this, streams are not read.
+/// Maximum event batches waiting for the lease task. At this limit, reading from the lease streams
+/// pauses.
 const BATCHES_WAITING_MAX: usize = 8;
-/// Timer interval. Fencing and keepalives need no finer resolution.
-const TICK: Duration = Duration::from_millis(250);
-/// Destination hints may use one in this many of a stream's request slots. The rest is reserved for
-/// keeping lease sessions alive.
+/// Timer interval of the lease task. Lease timeouts and keepalives need no finer resolution.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Flow-control hints about destinations may fill only 1/n of a lease stream's request buffer,
+/// where n is this value. The rest is reserved for keeping lease sessions alive.
 const HINT_CAPACITY_DIVISOR: usize = 4;
 /// Maximum items per retry request, matching what a leader puts in one log entry.
 const RETRY_BATCH_SIZE: usize = 1_000;
@@ -46,7 +47,7 @@ enum StreamEvent {
     Down(String, u64),
 }
 
-struct Link {
+struct LeaseConnection {
     serial: u64,
     requests: mpsc::Sender<v1::LeaseRequest>,
     reader: CancellationToken,
@@ -54,33 +55,33 @@ struct Link {
     limited: v1::LimitedItems,
 }
 
-impl Link {
+impl LeaseConnection {
     fn room_for_hints(&self) -> usize {
-        let places = self.requests.max_capacity();
-        let kept = places - places / HINT_CAPACITY_DIVISOR;
+        let capacity = self.requests.max_capacity();
+        let kept = capacity - capacity / HINT_CAPACITY_DIVISOR;
         self.requests.capacity().saturating_sub(kept)
     }
 }
 
 /// The node components that the lease task uses.
-pub(crate) struct Parts {
+pub(crate) struct LeaseTaskContext {
     pub(crate) queue: QueueClient,
     pub(crate) leaving: CancellationToken,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) limits: Arc<Limits>,
-    pub(crate) signatures: Arc<Signatures>,
+    pub(crate) signatures: Arc<SignatureCache>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) changes: Arc<ChangeWatcher>,
     pub(crate) housekeeping: Housekeeping,
 }
 
-/// The task's state.
-struct Driver {
-    parts: Parts,
+/// State of the task that maintains this node's lease streams to the shard leaders.
+struct LeaseDriver {
+    parts: LeaseTaskContext,
     leases: Leases,
     hello: v1::LeaseHello,
-    links: HashMap<String, Link>,
+    links: HashMap<String, LeaseConnection>,
     connecting: HashSet<String>,
     leader_addresses: Vec<String>,
     stream_events: mpsc::Sender<StreamEvent>,
@@ -90,7 +91,7 @@ struct Driver {
 
 /// Runs the lease task until `shutdown` is cancelled.
 pub(crate) async fn run(
-    parts: Parts,
+    parts: LeaseTaskContext,
     leases: Leases,
     hello: v1::LeaseHello,
     mut notices: mpsc::UnboundedReceiver<LeaseNotice>,
@@ -100,7 +101,7 @@ pub(crate) async fn run(
     let (stream_events, mut stream_event_rx) = mpsc::channel(BATCHES_WAITING_MAX);
     let mut topology = parts.queue.topology();
     let (links, connecting) = (HashMap::new(), HashSet::new());
-    let mut driver = Driver {
+    let mut driver = LeaseDriver {
         parts,
         leases,
         hello,
@@ -110,22 +111,22 @@ pub(crate) async fn run(
         stream_events,
         shutdown: shutdown.clone(),
     };
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let view = topology.borrow_and_update().clone();
-    driver.topology(&view);
+    driver.update_topology(&view);
     loop {
         let mut out = Vec::new();
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = driver.parts.leaving.cancelled(), if !driver.leases.is_leaving() => driver.leases.leave(),
+            () = driver.parts.leaving.cancelled(), if !driver.leases.is_leaving() => driver.leases.start_draining(),
             Ok(()) = topology.changed() => {
                 let view = topology.borrow_and_update().clone();
-                driver.topology(&view);
+                driver.update_topology(&view);
             }
             Some(stream_events) = stream_event_rx.recv() => driver.handle_stream_event(stream_events, &mut out),
             Some(notice) = notices.recv() => driver.handle_notice(notice),
-            () = driver.parts.outcomes.credit.notified() => {}
+            () = driver.parts.outcomes.credit_available.notified() => {}
             _ = tick.tick() => {
                 driver.parts.housekeeping.tick(now());
                 driver.connect();
@@ -139,20 +140,20 @@ pub(crate) async fn run(
         driver.parts.limits.set_nodes(nodes);
         driver.apply_effects(out);
         driver.send_hints();
-        let is_ready = driver.leases.ready();
+        let is_ready = driver.leases.is_ready();
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
     }
 }
 
-impl Driver {
-    fn topology(&mut self, view: &TopologyView) {
+impl LeaseDriver {
+    fn update_topology(&mut self, view: &TopologyView) {
         self.parts
             .dispatcher
             .shards
             .store(view.shards().max(1), Ordering::Relaxed);
         let leader = |shard| (shard, view.known_leader(shard).map(str::to_string));
         let leaders: Vec<_> = (0..view.shards()).map(leader).collect();
-        self.leader_addresses = self.leases.topology(&leaders, view.nodes().len());
+        self.leader_addresses = self.leases.set_topology(&leaders, view.nodes().len());
         self.connect();
     }
 
@@ -170,7 +171,7 @@ impl Driver {
             let (hello, shutdown) = (self.hello.clone(), self.shutdown.clone());
             tokio::spawn(shutdown.run_until_cancelled_owned(async move {
                 let up = match queue.lease(&address, hello).await {
-                    Ok((ask, stream)) => StreamEvent::Up(address, ask, Box::new(stream)),
+                    Ok((requests, stream)) => StreamEvent::Up(address, requests, Box::new(stream)),
                     Err(status) => {
                         tracing::debug!(address, error = %status, "no Lease stream");
                         tokio::time::sleep(RECONNECT_AFTER).await;
@@ -185,19 +186,24 @@ impl Driver {
 
     fn handle_stream_event(&mut self, stream_events: StreamEvent, out: &mut Vec<Effect>) {
         match stream_events {
-            StreamEvent::Up(address, ask, stream) => {
+            StreamEvent::Up(address, requests, stream) => {
                 self.connecting.remove(&address);
                 let serial = self
                     .leases
                     .link_up(&address, &mut self.parts.outcomes.leased());
                 let reader = self.shutdown.child_token();
-                let read = read(address.clone(), serial, stream, self.stream_events.clone());
+                let read = forward_stream_events(
+                    address.clone(),
+                    serial,
+                    stream,
+                    self.stream_events.clone(),
+                );
                 tokio::spawn(reader.clone().run_until_cancelled_owned(read));
                 self.links.insert(
                     address,
-                    Link {
+                    LeaseConnection {
                         serial,
-                        requests: ask,
+                        requests,
                         reader,
                         limited: v1::LimitedItems::default(),
                     },
@@ -240,9 +246,11 @@ impl Driver {
     fn handle_notice(&mut self, notice: LeaseNotice) {
         match notice {
             LeaseNotice::Window(destination, items) => self.leases.set_window(&destination, items),
-            LeaseNotice::Busy(destination, pause) => self.leases.busy(&destination, pause, now()),
+            LeaseNotice::Busy(destination, pause) => {
+                self.leases.start_backoff(&destination, pause, now())
+            }
             LeaseNotice::Free(destination) => self.leases.end_backoff(&destination),
-            LeaseNotice::Park(lane, pause) => self.leases.park(lane, pause),
+            LeaseNotice::Park(lane, pause) => self.leases.set_lane_pause(lane, pause),
             LeaseNotice::Retry(items) => self.retry(items),
             LeaseNotice::RecoveredResultSettled(shard) => {
                 self.leases.recovered_result_settled(shard)
@@ -263,9 +271,9 @@ impl Driver {
                             handout,
                             final_results: Vec::new(),
                             final_recipients: Vec::new(),
-                            merged: Vec::new(),
+                            merged_recipients: Vec::new(),
                             redirect: None,
-                            unlisted: Default::default(),
+                            screened_keys: Default::default(),
                             lost_connections: 0,
                             null_sender_refused_by: None,
                             signature,
@@ -288,12 +296,12 @@ impl Driver {
         }
     }
 
-    /// Ends backoffs caused by connection failures. A backoff that a host requested is resent to
-    /// the queue.
+    /// Ends the backoffs that connection failures caused for `destinations`. A backoff that a host
+    /// requested stays in effect and is reported to the queue again.
     fn try_now(&mut self, destinations: &[String]) {
         for destination in destinations {
-            match self.parts.changes.try_now(destination) {
-                Some(left) => self.leases.busy(destination, left, now()),
+            match self.parts.changes.retry_now(destination) {
+                Some(left) => self.leases.start_backoff(destination, left, now()),
                 None => self.leases.end_backoff(destination),
             }
         }
@@ -319,10 +327,10 @@ impl Driver {
         }
     }
 
-    /// Tells each queue node which items wait here for a limit, if that has changed and its stream
-    /// has room.
+    /// Reports to each queue node which items are waiting on this node for a limit. Skips streams
+    /// that are up to date or have no buffer space.
     fn report_limited(&mut self) {
-        let limited = self.parts.dispatcher.limited(now());
+        let limited = self.parts.dispatcher.rate_limited_items(now());
         for link in self.links.values_mut() {
             if link.limited != limited && link.room_for_hints() > 0 {
                 let what = Some(v1::lease_request::What::Limited(limited.clone()));
@@ -333,14 +341,15 @@ impl Driver {
         }
     }
 
-    /// Sends as many destination hints as fit. The next tick sends more.
+    /// Sends as many per-destination flow-control hints as fit in each lease stream's buffer. The
+    /// rest are sent on the next tick.
     fn send_hints(&mut self) {
         let links = self.links.iter();
         let rooms: Vec<_> = links
             .map(|(at, link)| (at.clone(), link.room_for_hints()))
             .collect();
         for (address, room) in rooms {
-            let hints = self.leases.hints(&address, room, now());
+            let hints = self.leases.take_hints(&address, room, now());
             self.apply_effects(hints);
         }
     }
@@ -365,8 +374,8 @@ impl Driver {
     }
 }
 
-/// Reads a stream to its end.
-async fn read(
+/// Forwards a lease stream's events to the lease task until the stream ends.
+async fn forward_stream_events(
     address: String,
     serial: u64,
     stream: Box<LeaseStream>,

@@ -1,10 +1,10 @@
 //! Processes a leased item before routing: suppression checks, returned mail, delivery restrictions
 //! and sender-based routes.
 
-pub(crate) mod declared;
+pub(crate) mod feedback_handler;
+pub(crate) mod inbound_domains;
 pub(crate) mod leases;
 pub(crate) mod restrictions;
-pub(crate) mod returned;
 pub(crate) mod suppress;
 pub(crate) mod suspects;
 
@@ -19,10 +19,10 @@ use rpc::QueueClient;
 use suppression::Checker;
 
 use crate::attempt::DeliveryItem;
-use crate::intake::declared::KnownInboundDomains;
+use crate::intake::feedback_handler::{FeedbackHandler, feedback_address};
+use crate::intake::inbound_domains::KnownInboundDomains;
 use crate::intake::restrictions::RestrictedRoute;
-use crate::intake::returned::{FeedbackHandler, feedback_address};
-use crate::intake::suspects::{Suspect, Suspects};
+use crate::intake::suspects::{CrashSuspect, CrashTracker};
 use crate::lifecycle::Lifecycle;
 use crate::limits::parking::Parking;
 use crate::live_config::LiveConfig;
@@ -31,16 +31,17 @@ use crate::route::dispatch::Dispatcher;
 use crate::route::resolve::RouteKey;
 use crate::route::sender;
 
-/// Screens newly leased items and passes them to the dispatcher.
+/// Checks newly leased items against suppressions and delivery restrictions, and passes them to the
+/// dispatcher.
 pub(crate) struct Intake {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) queue: QueueClient,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) suppressions: Arc<Checker>,
-    pub(crate) suspects: Arc<Suspects>,
-    pub(crate) returned: Arc<FeedbackHandler>,
-    pub(crate) declared: Arc<KnownInboundDomains>,
+    pub(crate) suspects: Arc<CrashTracker>,
+    pub(crate) feedback: Arc<FeedbackHandler>,
+    pub(crate) inbound_domains: Arc<KnownInboundDomains>,
     pub(crate) parking: Arc<Parking>,
     pub(crate) dispatcher: Arc<Dispatcher>,
 }
@@ -49,7 +50,7 @@ impl Intake {
     /// Starts processing an item that is already registered as leased.
     pub(crate) fn enqueue(self: &Arc<Self>, work: DeliveryItem) {
         // A panic here must not end the caller, which keeps all leases alive.
-        let (item, screen) = (work.item, async { self.screen(work) });
+        let (item, screen) = (work.item, async { self.check_suppressions(work) });
         self.outcomes.catch_panic(item, screen).now_or_never();
     }
 
@@ -60,8 +61,8 @@ impl Intake {
         });
     }
 
-    fn screen(self: &Arc<Self>, mut work: DeliveryItem) {
-        let lookups = suppress::screen(&self.suppressions, &mut work);
+    fn check_suppressions(self: &Arc<Self>, mut work: DeliveryItem) {
+        let lookups = suppress::screen_recipients(&self.suppressions, &mut work);
         if lookups.is_empty() {
             return self.enqueue_checked(work);
         }
@@ -89,13 +90,13 @@ impl Intake {
             return;
         };
         let catalog = self.configured.catalog.borrow().clone();
-        self.declared.observe(&work, catalog.as_deref());
+        self.inbound_domains.observe(&work, catalog.as_deref());
         let reached = catalog.map(|catalog| restrictions::apply_restrictions(&catalog, &mut work));
         let destination = match reached {
             Some(RestrictedRoute::Nobody(results)) => {
                 return self.outcomes.finish(work, results, None);
             }
-            Some(RestrictedRoute::Inbox(inbox)) => return self.enqueue_caught(work, inbox),
+            Some(RestrictedRoute::Inbox(inbox)) => return self.enqueue_to_inbox(work, inbox),
             Some(RestrictedRoute::Redirected(domain)) => domain,
             Some(RestrictedRoute::Destination) | None => work.destination().to_owned(),
         };
@@ -103,10 +104,10 @@ impl Intake {
             return self.enqueue_from(work, &destination, None);
         }
         // If the header must be fetched, use a separate task so that other items do not wait.
-        let is_here = !work.handout.body.is_empty();
+        let body_is_inline = !work.handout.body.is_empty();
         let (intake, item) = (self.clone(), work.item);
         let find = async move {
-            match sender::domain(&intake.queue, &work).await {
+            match sender::sending_domain(&intake.queue, &work).await {
                 Ok(domain) => intake.enqueue_from(work, &destination, domain.as_deref()),
                 // RFC 3463 X.3.0: other mail system status.
                 Err(error) => {
@@ -115,7 +116,7 @@ impl Intake {
                 }
             }
         };
-        if is_here {
+        if body_is_inline {
             let _ = find.now_or_never();
         } else {
             self.spawn(item, find);
@@ -136,7 +137,7 @@ impl Intake {
         }
     }
 
-    fn enqueue_caught(&self, work: DeliveryItem, inbox: Target) {
+    fn enqueue_to_inbox(&self, work: DeliveryItem, inbox: Target) {
         if !self.outcomes.admit(work.item) {
             return;
         }
@@ -156,8 +157,11 @@ impl Intake {
         };
         let (intake, item) = (self.clone(), work.item);
         let task = async move {
-            let reading = intake.returned.read(&catalog, &work, &address);
-            let disposition = intake.suspects.parse(Suspect::from(&work), reading).await;
+            let reading = intake.feedback.read(&catalog, &work, &address);
+            let disposition = intake
+                .suspects
+                .parse(CrashSuspect::from(&work), reading)
+                .await;
             match disposition {
                 Ok(Disposition::Forward(sender)) => {
                     intake.forward_returned(&catalog, work, &sender)
@@ -190,7 +194,7 @@ impl Intake {
         }
         match restrictions::apply_restrictions(catalog, &mut work) {
             RestrictedRoute::Nobody(results) => self.outcomes.finish(work, results, None),
-            RestrictedRoute::Inbox(inbox) => self.enqueue_caught(work, inbox),
+            RestrictedRoute::Inbox(inbox) => self.enqueue_to_inbox(work, inbox),
             RestrictedRoute::Redirected(domain) => self.enqueue_from(work, &domain, None),
             RestrictedRoute::Destination => {
                 self.enqueue_from(work, sender.destination().as_str(), None)

@@ -14,19 +14,20 @@ use crate::route::Hop;
 #[derive(Debug)]
 pub(crate) struct Redirect {
     to: String,
-    /// The numbers of the recipients that it replaces.
+    /// Numbers of the recipients that the redirect address replaces.
     recipients: HashSet<u32>,
 }
 
-/// Adds the real recipient to the results of redirected ones, for the history and for bounces.
-pub(crate) fn annotate(
+/// Adds the redirect address to the result text of each redirected recipient, for the history and
+/// for bounces.
+pub(crate) fn annotate_redirected(
     redirect: Option<&Redirect>,
     mut results: Vec<v1::RecipientResult>,
 ) -> Vec<v1::RecipientResult> {
     for result in &mut results {
         let redirect = redirect.filter(|it| it.recipients.contains(&result.recipient));
         let to = redirect.map(|it| it.to.as_str());
-        events::note_redirect(&mut result.text, to, TEXT_BYTES_MAX);
+        events::append_redirect_note(&mut result.text, to, TEXT_BYTES_MAX);
     }
     results
 }
@@ -44,7 +45,7 @@ pub(crate) enum RestrictedRoute {
     Nobody(Vec<v1::RecipientResult>),
 }
 
-fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
+fn disposition_of(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
     match Mailbox::parse(&recipient.address, true) {
         Ok(address) => catalog.recipient_disposition(&address),
         // An invalid address cannot be sent to. The error is reported when the transaction is
@@ -53,22 +54,28 @@ fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDispos
     }
 }
 
-/// Whether the hop is the server of `delivery.catch`.
+/// Returns whether `hop` is the inbox server configured in `delivery.catch`, which captures mail
+/// instead of delivering it.
 pub(crate) fn is_inbox(catalog: &Catalog, hop: &Hop) -> bool {
     !hop.smart_host && catalog.inbox().is_some_and(|inbox| hop.is_at(inbox))
 }
 
-/// Returns the header field to prepend for this hop, which is empty except for the inbox.
+/// Returns the header field to prepend for `hop`: the tenant field for the `delivery.catch` inbox,
+/// and nothing for other hosts.
 ///
-/// Returns `None` if the item must not be sent there, because it was routed before `delivery.catch`
-/// changed.
-pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &DeliveryItem) -> Option<Vec<u8>> {
+/// Returns `None` if the item must not be sent to `hop`, because it was routed before
+/// `delivery.catch` changed.
+pub(crate) fn inbox_header_field(
+    catalog: &Catalog,
+    hop: &Hop,
+    work: &DeliveryItem,
+) -> Option<Vec<u8>> {
     if is_inbox(catalog, hop) {
         return Some(format!("{CAUGHT_TENANT_PREFIX}{}\r\n", work.tenant()).into_bytes());
     }
     let mut recipients = work.handout.recipients.iter();
     let is_caught = catalog.inbox().is_some()
-        && recipients.any(|one| reach(catalog, one) == RecipientDisposition::Caught);
+        && recipients.any(|one| disposition_of(catalog, one) == RecipientDisposition::Caught);
     (!is_caught).then(Vec::new)
 }
 
@@ -77,7 +84,7 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     let recipients = &work.handout.recipients;
     let each: Vec<(u32, RecipientDisposition)> = recipients
         .iter()
-        .map(|one| (one.recipient, reach(catalog, one)))
+        .map(|one| (one.recipient, disposition_of(catalog, one)))
         .collect();
     if each
         .iter()
@@ -85,8 +92,8 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     {
         return RestrictedRoute::Destination;
     }
-    // An attempt has one next hop, so allowed and redirected recipients take turns: neither group
-    // waits until the other is delivered.
+    // An attempt has only one next hop, so alternate between allowed and redirected recipients on
+    // successive attempts. That way neither group waits for the other to be delivered.
     let any_allowed = each
         .iter()
         .any(|(_, reach)| *reach == RecipientDisposition::Open);
@@ -96,7 +103,7 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
         _ => None,
     });
     let inbox = catalog.inbox().filter(|_| is_odd_turn || !any_allowed);
-    let goes = |reach: &RecipientDisposition| match reach {
+    let is_sent_now = |reach: &RecipientDisposition| match reach {
         RecipientDisposition::Open => redirect.is_none() && inbox.is_none(),
         RecipientDisposition::Caught => inbox.is_some(),
         RecipientDisposition::Redirected(_) => redirect.is_some(),
@@ -104,7 +111,7 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     };
     let open: HashSet<u32> = each
         .iter()
-        .filter(|(_, one)| goes(one))
+        .filter(|(_, one)| is_sent_now(one))
         .map(|(n, _)| *n)
         .collect();
     let text = "allowed and redirected recipients take turns; this one waits for the next attempt";
@@ -133,10 +140,10 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     for recipient in &mut work.handout.recipients {
         recipient.address.clone_from(&to);
     }
-    // The address gets one copy, whatever the number of recipients that it replaces.
+    // Send one copy to the redirect address, however many recipients it replaces.
     let mut numbers = work.handout.recipients.iter().map(|one| one.recipient);
     let first: HashSet<u32> = numbers.next().into_iter().collect();
-    work.merged = numbers.collect();
+    work.merged_recipients = numbers.collect();
     work.retain_pending(&first, &results);
     let (_, domain) = to.rsplit_once('@').unwrap_or_default();
     let domain = domain.to_owned();

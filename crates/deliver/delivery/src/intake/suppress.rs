@@ -6,8 +6,8 @@ use std::collections::{HashMap, HashSet};
 use proto::v1;
 use resource::Catalog;
 use rpc::QueueClient;
-use suppression::{Cause, Checker, DAY_MS, Entry, Lookup, Status, Table};
-use suppression::{RULE_ACTOR, automatic_address, clean_text, normalize_tenant, rule_covers};
+use suppression::{Cause, Checker, DAY_MS, Entry, PendingLookup, Status, SuppressionTable};
+use suppression::{RULE_ACTOR, automatic_address, clean_text, may_auto_suppress, normalize_tenant};
 
 use crate::attempt::{AttemptInfo, DeliveryItem};
 
@@ -16,7 +16,10 @@ use crate::attempt::{AttemptInfo, DeliveryItem};
 ///
 /// The list applies only to the tenant's outgoing mail. Inbound mail is exempt, as are DSNs: a
 /// sender must learn of a failure, and a suppressed DSN could not be reported.
-pub(crate) fn screen(checker: &Checker, work: &mut DeliveryItem) -> Vec<(u32, Lookup)> {
+pub(crate) fn screen_recipients(
+    checker: &Checker,
+    work: &mut DeliveryItem,
+) -> Vec<(u32, PendingLookup)> {
     let message = work.handout.message.as_ref();
     if message.is_none_or(|message| message.is_report || !message.has_principal) {
         return Vec::new();
@@ -26,24 +29,28 @@ pub(crate) fn screen(checker: &Checker, work: &mut DeliveryItem) -> Vec<(u32, Lo
         let lookup = checker.screen_into(work.tenant(), &one.address, &mut unlisted);
         lookups.extend(lookup.map(|lookup| (one.recipient, lookup)));
     }
-    work.unlisted = unlisted;
+    work.screened_keys = unlisted;
     lookups
 }
 
 /// Returns whether a recipient was suppressed while the item waited on this node, such as for a
 /// rate limit. The item must then be released and screened again.
-pub(crate) fn is_stale(checker: &Checker, work: &DeliveryItem) -> bool {
-    !work.is_delivered_in_part() && checker.is_listed_since(&work.unlisted)
+pub(crate) fn is_newly_suppressed(checker: &Checker, work: &DeliveryItem) -> bool {
+    !work.is_delivered_in_part() && checker.is_listed_since(&work.screened_keys)
 }
 
 /// Fails suppressed recipients and defers those whose status is unknown. The others stay pending.
-pub(crate) async fn apply(checker: &Checker, work: &mut DeliveryItem, lookups: Vec<(u32, Lookup)>) {
-    let (numbers, lookups): (Vec<u32>, Vec<Lookup>) = lookups.into_iter().unzip();
+pub(crate) async fn apply(
+    checker: &Checker,
+    work: &mut DeliveryItem,
+    lookups: Vec<(u32, PendingLookup)>,
+) {
+    let (numbers, lookups): (Vec<u32>, Vec<PendingLookup>) = lookups.into_iter().unzip();
     let statuses = checker.confirm(&lookups).await;
     let statuses: HashMap<u32, Status> = numbers.into_iter().zip(statuses).collect();
     let (mut open, mut results) = (HashSet::new(), Vec::new());
     for recipient in work.handout.recipients.iter().map(|one| one.recipient) {
-        if let Some(result) = statuses.get(&recipient).and_then(result_of) {
+        if let Some(result) = statuses.get(&recipient).and_then(result_for_status) {
             results.push(v1::RecipientResult {
                 recipient,
                 never_reached: true,
@@ -56,7 +63,7 @@ pub(crate) async fn apply(checker: &Checker, work: &mut DeliveryItem, lookups: V
     work.retain_pending(&open, &results);
 }
 
-fn result_of(status: &Status) -> Option<v1::RecipientResult> {
+fn result_for_status(status: &Status) -> Option<v1::RecipientResult> {
     let (label, result) = match status {
         Status::Clear => ("clear", None),
         Status::Suppressed(entry) => {
@@ -93,7 +100,7 @@ pub(crate) fn entry_for_reply_rule(
     let address = work.address_of(recipient);
     let has_sender = !work.handout.message.as_ref()?.return_path.is_empty();
     let now_ms = work.handout.cluster_time_ms;
-    (has_sender && rule_covers(catalog, address)).then_some(Entry {
+    (has_sender && may_auto_suppress(catalog, address)).then_some(Entry {
         tenant: normalize_tenant(work.tenant()).ok()?,
         address: automatic_address(address)?,
         cause: Cause::Bounce,
@@ -107,7 +114,7 @@ pub(crate) fn entry_for_reply_rule(
 
 /// Adds an entry to the suppression list. If that fails, the next rejection adds it.
 pub(crate) async fn add(queue: QueueClient, entry: Entry) {
-    let added = async { Table::open(&queue).await?.merge(&[entry]).await };
+    let added = async { SuppressionTable::open(&queue).await?.merge(&[entry]).await };
     if let Err(error) = added.await {
         tracing::warn!(%error, "a reply rule could not add a recipient to the suppression list");
     }

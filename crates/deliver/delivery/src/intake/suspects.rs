@@ -16,29 +16,33 @@ use parking_lot::Mutex;
 use crate::attempt::DeliveryItem;
 
 const MARKER_FILE: &str = "suspect";
-/// From this many lost attempts on, a suspect is also watched during its SMTP transaction. That
-/// takes far longer than parsing, so an unrelated crash is more likely to coincide with it.
-const LOST_FOR_TRANSACTION: u32 = 2;
+/// Number of attempts lost to crashes from which a message is also tracked as a possible crash
+/// cause during its SMTP transaction. A transaction takes far longer than parsing, so an unrelated
+/// crash is more likely to coincide with it.
+const TRACK_TRANSACTION_AFTER_LOST_ATTEMPTS: u32 = 2;
 
-pub(crate) struct Suspects {
+pub(crate) struct CrashTracker {
     path: PathBuf,
-    /// Identifies this boot and directory. A power loss can bring back a file that was removed.
+    /// Identifies this boot and data directory. Stored in the marker file, because a power loss can
+    /// bring back a marker that was already removed.
     instance_id: String,
-    /// Held while a suspect is parsed, and never while it waits for the network.
+    /// Held while a message suspected of causing a crash is parsed. Never held while waiting for
+    /// the network.
     parse_lock: tokio::sync::Mutex<()>,
     activity: Mutex<Activity>,
 }
 
-/// An item's message, and how many consecutive attempts the item has lost.
+/// A message that may have crashed a delivery node, and the number of consecutive attempts that its
+/// item has lost.
 #[derive(Clone, Copy)]
-pub(crate) struct Suspect {
+pub(crate) struct CrashSuspect {
     message: Ulid,
     lost_attempts: u32,
 }
 
-impl From<&DeliveryItem> for Suspect {
-    fn from(work: &DeliveryItem) -> Suspect {
-        Suspect {
+impl From<&DeliveryItem> for CrashSuspect {
+    fn from(work: &DeliveryItem) -> CrashSuspect {
+        CrashSuspect {
             message: work.item.message,
             lost_attempts: work.handout.lost_attempts,
         }
@@ -62,8 +66,8 @@ impl Activity {
     }
 }
 
-/// Marks a suspect as being parsed until it is dropped.
-struct ParsingGuard<'a>(&'a Suspects);
+/// Records that a message suspected of causing a crash is being parsed, until the guard is dropped.
+struct ParsingGuard<'a>(&'a CrashTracker);
 
 impl Drop for ParsingGuard<'_> {
     fn drop(&mut self) {
@@ -71,8 +75,9 @@ impl Drop for ParsingGuard<'_> {
     }
 }
 
-/// Marks a suspect as being in a transaction until it is dropped.
-pub(crate) struct SendingGuard(Arc<Suspects>, Ulid);
+/// Records that a message suspected of causing a crash is in an SMTP transaction, until the guard
+/// is dropped.
+pub(crate) struct SendingGuard(Arc<CrashTracker>, Ulid);
 
 impl Drop for SendingGuard {
     fn drop(&mut self) {
@@ -84,11 +89,11 @@ impl Drop for SendingGuard {
     }
 }
 
-impl Suspects {
+impl CrashTracker {
     /// Opens the crash tracker. Also returns the message that the previous process crashed on, if
     /// known.
-    pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<Suspects>, Option<Ulid>) {
-        let suspects = Suspects {
+    pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<CrashTracker>, Option<Ulid>) {
+        let suspects = CrashTracker {
             path: directory.join(MARKER_FILE),
             instance_id: instance_id.to_owned(),
             parse_lock: tokio::sync::Mutex::new(()),
@@ -101,9 +106,10 @@ impl Suspects {
         (Arc::new(suspects), crashed_on)
     }
 
-    /// Runs a step that parses a message. A suspect holds the lock only during each poll, so a slow
-    /// fetch neither delays other suspects nor is blamed for a crash.
-    pub(crate) async fn parse<T>(&self, suspect: Suspect, step: impl Future<Output = T>) -> T {
+    /// Runs a future that parses a message. If the message has lost attempts before, it is named in
+    /// the crash marker file under a lock, but only during each poll. A slow fetch therefore
+    /// neither delays other such messages nor is blamed for a crash.
+    pub(crate) async fn parse<T>(&self, suspect: CrashSuspect, step: impl Future<Output = T>) -> T {
         if suspect.lost_attempts == 0 {
             return step.await;
         }
@@ -117,15 +123,15 @@ impl Suspects {
                     return output;
                 }
             }
-            // The step has registered the waker.
+            // Yield until woken. Polling `step` above has registered the waker.
             futures::pending!();
         }
     }
 
-    /// Marks a suspect as being in a transaction. Keep the returned guard until the transaction
-    /// ends.
-    pub(crate) fn begin_sending(self: &Arc<Self>, suspect: Suspect) -> Option<SendingGuard> {
-        if suspect.lost_attempts < LOST_FOR_TRANSACTION {
+    /// Records that a message suspected of causing a crash is in an SMTP transaction. Keep the
+    /// returned guard until the transaction ends.
+    pub(crate) fn begin_sending(self: &Arc<Self>, suspect: CrashSuspect) -> Option<SendingGuard> {
+        if suspect.lost_attempts < TRACK_TRANSACTION_AFTER_LOST_ATTEMPTS {
             return None;
         }
         self.update(|activity| activity.sending.push(suspect.message));
@@ -167,20 +173,20 @@ mod tests {
 
     use super::*;
 
-    fn suspect(number: u128, lost_attempts: u32) -> Suspect {
-        Suspect {
+    fn suspect(number: u128, lost_attempts: u32) -> CrashSuspect {
+        CrashSuspect {
             message: Ulid::from_parts(1, number),
             lost_attempts,
         }
     }
 
-    /// The number of the message that a restart would blame now.
+    /// Returns the number of the test message that a restart would now blame for a crash.
     fn blamed(directory: &Path, instance_id: &str) -> Option<u128> {
         let copy = tempfile::tempdir().unwrap();
         fs::copy(directory.join(MARKER_FILE), copy.path().join(MARKER_FILE)).ok()?;
-        let found = Suspects::open(copy.path(), instance_id).1;
+        let found = CrashTracker::open(copy.path(), instance_id).1;
         assert_eq!(
-            Suspects::open(copy.path(), instance_id).1,
+            CrashTracker::open(copy.path(), instance_id).1,
             None,
             "only once"
         );
@@ -190,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn a_crash_is_blamed_on_the_suspect_that_is_being_parsed() {
         let directory = tempfile::tempdir().unwrap();
-        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        let (suspects, _) = CrashTracker::open(directory.path(), "boot");
         for (lost_attempts, instance_id, wanted) in [
             (0, "boot", None),
             (1, "boot", Some(1)),
@@ -204,9 +210,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_suspect_that_waits_is_not_blamed_and_delays_nobody() {
+    async fn pending_parse_is_not_blamed_and_does_not_block_others() {
         let directory = tempfile::tempdir().unwrap();
-        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        let (suspects, _) = CrashTracker::open(directory.path(), "boot");
         let found = || blamed(directory.path(), "boot");
         let (answer, fetch) = tokio::sync::oneshot::channel::<()>();
         let mut slow = pin!(suspects.parse(suspect(1, 1), fetch.map(|_| found())));
@@ -220,9 +226,9 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_blamed_only_if_it_is_alone_and_the_node_is_not_stopping() {
+    fn only_a_sole_transaction_is_blamed_unless_stopping() {
         let directory = tempfile::tempdir().unwrap();
-        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        let (suspects, _) = CrashTracker::open(directory.path(), "boot");
         let found = || blamed(directory.path(), "boot");
         assert!(suspects.begin_sending(suspect(1, 1)).is_none());
         let first = suspects.begin_sending(suspect(2, 2));

@@ -9,22 +9,23 @@ use crate::live_config::LiveConfig;
 use crate::route::next_hop::NextHopQueue;
 
 /// Enforces the node-wide connection limit.
-pub(crate) struct Connections {
+pub(crate) struct ConnectionLimiter {
     open: AtomicU32,
     /// Set when a next hop is waiting because the node is at its limit. Idle connections then
     /// close.
     pub(crate) starved: AtomicBool,
     configured: Arc<LiveConfig>,
-    /// Each message starts a worker. The connection limit bounds the channel.
+    /// Channel that starts one connection worker per message. Its length is bounded by the
+    /// connection limit.
     worker_requests: mpsc::UnboundedSender<Arc<NextHopQueue>>,
 }
 
-impl Connections {
+impl ConnectionLimiter {
     pub(crate) fn new(
         configured: Arc<LiveConfig>,
         worker_requests: mpsc::UnboundedSender<Arc<NextHopQueue>>,
-    ) -> Connections {
-        Connections {
+    ) -> ConnectionLimiter {
+        ConnectionLimiter {
             open: AtomicU32::new(0),
             starved: AtomicBool::new(false),
             configured,
@@ -36,21 +37,21 @@ impl Connections {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Starts a connection that the next hop claimed. At the node's limit, the claim is undone and
-    /// the next hop waits.
+    /// Starts a worker for a connection that `next_hop` has already counted. If the node is at its
+    /// connection limit, undoes that count and leaves the next hop waiting.
     pub(crate) fn start(&self, next_hop: &Arc<NextHopQueue>) {
         let limit = u32::try_from(self.configured.settings().connections).unwrap_or(u32::MAX);
         if self.open.load(Ordering::Relaxed) >= limit {
             self.starved.store(true, Ordering::Relaxed);
-            return next_hop.unclaim();
+            return next_hop.cancel_connection_reservation();
         }
         self.open.fetch_add(1, Ordering::Relaxed);
         // The receiver lives as long as the node.
         let _ = self.worker_requests.send(next_hop.clone());
     }
 
-    /// A connection's task ended.
-    pub(crate) fn ended(&self) {
+    /// Records that a connection's worker task has ended.
+    pub(crate) fn record_closed(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -1,6 +1,9 @@
-//! Bounds how much of a tenant's mail for one provider (a flow) a node keeps leased. The rest stays
-//! in the queue, where its lanes are *parked* and then woken in turn as room frees up. So a slow
-//! provider never fills the node, and waiting mail does not bounce between node and queue.
+//! Limits how many items of a flow (one tenant's mail for one provider) a node keeps leased.
+//!
+//! The remaining items stay in the queue. Their lanes (per-destination scheduling queues) are
+//! parked, meaning paused for this node, and are woken in turn as capacity frees up. A slow
+//! provider therefore never fills the node, and waiting mail is not passed back and forth between
+//! node and queue.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,45 +15,49 @@ use lease::{LEASED_BYTES_MAX, LEASED_ITEMS_MAX, Lane, WINDOW_DEFAULT};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Total seats (units of leased-item capacity). An item takes one, plus more in proportion to its
-/// size.
+/// The node's total capacity for leased items, in units called seats. An item takes one seat, plus
+/// more in proportion to its size.
 const SEATS: usize = LEASED_ITEMS_MAX as usize;
 const SEAT_BYTES: usize = LEASED_BYTES_MAX as usize / SEATS;
-/// A flow may grow while it holds fewer than the free seats divided by this, like the queue's
-/// credit.
+/// A flow (one tenant's mail for one provider) may lease more items while it uses less than the
+/// node's free capacity divided by this value.
 const FREE_SEATS_DIVISOR: usize = 4;
-/// Items that a flow may always lease, so that it can send while more arrive.
+/// Number of items that a flow (one tenant's mail for one provider) may always lease, so that it
+/// can keep sending while more arrive.
 const ITEMS_MIN: usize = 4;
 /// Under a rate limit, a node leases as much as it can send in this time.
 const RATE_BUFFER_TIME: Duration = Duration::from_secs(10);
-/// Minimum interval between lane wakes. `EMPTY_WAKE_INTERVAL` applies if the last wake brought no
-/// items.
+/// Minimum interval between requests to resume paused queue lanes. `EMPTY_WAKE_INTERVAL` applies
+/// instead if the last request brought no items.
 const WAKE_INTERVAL: Duration = Duration::from_millis(20);
 const EMPTY_WAKE_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a woken lane has priority over parked ones.
+/// How long items from a just-resumed queue lane are preferred over items from other lanes.
 const WAKE_PRIORITY_TIME: Duration = Duration::from_secs(2);
-/// Maximum lanes that one flow wakes at once.
+/// Maximum number of paused queue lanes that one flow (a tenant's mail for one provider) resumes at
+/// once.
 const WAKES_MAX: usize = 1_000;
-/// Maximum parked lanes tracked per flow, at about 200 bytes each. Further ones wake when their
-/// park expires.
+/// Maximum paused queue lanes tracked per flow (a tenant's mail for one provider), at about 200
+/// bytes each. Untracked lanes resume when their pause expires.
 const PARKED_MAX: usize = 500_000;
 
-/// The seats that all flows of a node share.
+/// The node's capacity for leased items, shared by all tenants and providers.
 #[derive(Debug, Default)]
-pub(crate) struct Capacity {
+pub(crate) struct LeaseCapacity {
     taken: AtomicUsize,
-    /// Notified when a flow with parked lanes has room.
+    /// Notified when a flow (a tenant's mail for one provider) with paused queue lanes can lease
+    /// more items.
     pub(crate) has_room: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Parked {
+struct ParkedLanes {
     order: VecDeque<Lane>,
     lanes: HashSet<Lane>,
     woken: VecDeque<(Lane, Instant)>,
     woken_at: Option<Instant>,
     last_woken: usize,
-    /// Consecutive wakes that brought no items, because other nodes had delivered them.
+    /// Consecutive times that resuming lanes brought no items, because other nodes had delivered
+    /// them.
     empty_wakes: u32,
 }
 
@@ -58,7 +65,7 @@ struct Parked {
 pub(crate) struct Flow {
     pub(crate) tenant: Arc<str>,
     pub(crate) class: Arc<str>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<LeaseCapacity>,
     items: AtomicUsize,
     seats: AtomicUsize,
     /// Leased items allowed by the rate limit, or `usize::MAX` without one.
@@ -66,12 +73,13 @@ pub(crate) struct Flow {
     /// Whether the flow's mail has had to wait for a connection.
     is_slow: AtomicBool,
     has_parked: AtomicBool,
-    /// Items offered since the last wake, whether admitted or not.
+    /// Items received from the queue since paused lanes were last resumed, whether admitted or not.
     arrivals: AtomicUsize,
-    parked: Mutex<Parked>,
+    parked: Mutex<ParkedLanes>,
 }
 
-/// The capacity held by one item waiting for a connection. Released on drop.
+/// The part of the node's leased-item capacity held by one item that waits for a connection.
+/// Released on drop.
 #[derive(Debug)]
 pub(crate) struct Seat {
     pub(crate) flow: Arc<Flow>,
@@ -86,14 +94,14 @@ impl Drop for Seat {
         let left = flow.items.fetch_sub(1, Relaxed) - 1;
         if !flow.has_parked.load(Relaxed) {
             flow.is_slow.fetch_and(left > 0, Relaxed);
-        } else if left <= flow.room() / 2 {
+        } else if left <= flow.max_leased_items() / 2 {
             flow.capacity.has_room.notify_one();
         }
     }
 }
 
 impl Flow {
-    pub(super) fn new(tenant: Arc<str>, class: Arc<str>, capacity: Arc<Capacity>) -> Flow {
+    pub(super) fn new(tenant: Arc<str>, class: Arc<str>, capacity: Arc<LeaseCapacity>) -> Flow {
         Flow {
             tenant,
             class,
@@ -129,28 +137,31 @@ impl Flow {
     }
 
     /// Returns how many items the flow may currently lease.
-    fn room(&self) -> usize {
+    fn max_leased_items(&self) -> usize {
         let free = SEATS.saturating_sub(self.capacity.taken.load(Relaxed));
         let each = (self.seats.load(Relaxed) / self.items().max(1)).max(1);
         let room = (free / FREE_SEATS_DIVISOR / each).min(self.rate_capacity.load(Relaxed));
         room.max(ITEMS_MIN)
     }
 
-    /// Returns whether the flow is rate-limited, slow or parked. Otherwise only destination windows
-    /// bound it.
+    /// Returns whether this flow's leased items are limited, because it is rate-limited, slow or
+    /// has paused lanes. Otherwise only the per-destination limits apply.
     fn is_bounded(&self) -> bool {
         self.rate_capacity.load(Relaxed) < usize::MAX
             || self.is_slow.load(Relaxed)
             || self.has_parked()
     }
 
-    /// Returns whether the flow would exceed its room even after removing `without` items.
+    /// Returns whether the flow would exceed its limit on leased items even after removing
+    /// `without` items.
     pub(crate) fn is_overfull(&self, without: usize) -> bool {
-        self.is_bounded() && self.items().saturating_sub(without) > self.room() + ITEMS_MIN
+        self.is_bounded()
+            && self.items().saturating_sub(without) > self.max_leased_items() + ITEMS_MIN
     }
 
-    /// Returns whether to admit another item from a lane. While lanes are parked, half the room is
-    /// reserved for woken lanes and urgent mail.
+    /// Returns whether to accept another leased item for the given shard and destination. While
+    /// queue lanes are paused, half of the flow's capacity is reserved for just-resumed lanes and
+    /// urgent mail.
     pub(crate) fn admits(
         &self,
         (shard, destination): (u32, &str),
@@ -169,11 +180,11 @@ impl Flow {
                 .filter(|(_, at)| now < *at + WAKE_PRIORITY_TIME);
             recent.any(|(lane, _)| lane.shard == shard && *lane.destination == *destination)
         };
-        let (items, room) = (self.items(), self.room());
+        let (items, room) = (self.items(), self.max_leased_items());
         items < room / 2 || items < room && (is_urgent || !self.has_parked() || is_woken())
     }
 
-    pub(crate) fn seat(self: Arc<Flow>, bytes: usize) -> Seat {
+    pub(crate) fn take_seat(self: Arc<Flow>, bytes: usize) -> Seat {
         let seats = 1 + bytes / SEAT_BYTES;
         self.capacity.taken.fetch_add(seats, Relaxed);
         self.seats.fetch_add(seats, Relaxed);
@@ -185,7 +196,8 @@ impl Flow {
         self.has_parked.load(Relaxed)
     }
 
-    /// Records a parked lane. Returns `true` if no lane was parked before.
+    /// Records that a queue lane is paused for this node. Returns `true` if no lane of the flow was
+    /// paused before.
     pub(crate) fn park(&self, lane: &Lane) -> bool {
         let mut parked = self.parked.lock();
         if parked.order.len() < PARKED_MAX && parked.lanes.insert(lane.clone()) {
@@ -194,9 +206,10 @@ impl Flow {
         !self.has_parked.swap(true, Relaxed)
     }
 
-    /// Returns the lanes to wake now: the longest-parked ones for which `may` is true.
-    pub(crate) fn wake(&self, may: impl Fn(&Lane) -> bool, now: Instant) -> Vec<Lane> {
-        let (items, room) = (self.items(), self.room());
+    /// Returns the paused queue lanes to resume now: the longest-paused ones for which `can_wake`
+    /// returns `true`.
+    pub(crate) fn wake(&self, can_wake: impl Fn(&Lane) -> bool, now: Instant) -> Vec<Lane> {
+        let (items, room) = (self.items(), self.max_leased_items());
         let parked = &mut *self.parked.lock();
         let arrivals = self.arrivals.load(Relaxed);
         let is_fed = arrivals > 0;
@@ -212,7 +225,8 @@ impl Flow {
             true => 0,
             false => (parked.empty_wakes + 1).min(WAKES_MAX.ilog2()),
         };
-        // A lane may bring one item or a whole window, so estimate from the last wake.
+        // Resuming a lane may bring one item or many, so estimate the items per lane from the
+        // previous round.
         let each = arrivals
             .checked_div(parked.last_woken)
             .unwrap_or(WINDOW_DEFAULT as usize);
@@ -223,7 +237,7 @@ impl Flow {
             let Some(lane) = parked.order.pop_front_if(|_| lanes.len() < count) else {
                 break;
             };
-            if may(&lane) {
+            if can_wake(&lane) {
                 parked.lanes.remove(&lane);
                 lanes.push(lane);
             } else {
@@ -243,7 +257,8 @@ impl Flow {
         lanes
     }
 
-    /// Wakes the matching lanes regardless of room, because their route may have changed.
+    /// Removes and returns the paused queue lanes that match, regardless of free capacity. Used
+    /// when their route may have changed.
     pub(crate) fn wake_matching(&self, is_chosen: impl Fn(&Lane) -> bool) -> Vec<Lane> {
         let parked = &mut *self.parked.lock();
         let chosen: Vec<Lane> = parked.lanes.extract_if(|lane| is_chosen(lane)).collect();
@@ -257,9 +272,9 @@ impl Flow {
         (parked.order.iter()).any(|lane| *lane.destination == *destination)
     }
 
-    pub(crate) fn parked_destinations(&self, most: usize) -> Vec<Arc<str>> {
+    pub(crate) fn parked_destinations(&self, limit: usize) -> Vec<Arc<str>> {
         let parked = self.parked.lock();
-        let lanes = parked.order.iter().take(most);
+        let lanes = parked.order.iter().take(limit);
         lanes.map(|lane| lane.destination.clone()).collect()
     }
 }
@@ -268,7 +283,7 @@ impl Flow {
 mod tests {
     use super::*;
 
-    fn flow(capacity: &Arc<Capacity>, per_hour: Option<u32>) -> Arc<Flow> {
+    fn flow(capacity: &Arc<LeaseCapacity>, per_hour: Option<u32>) -> Arc<Flow> {
         let flow = Flow::new("t".into(), "c".into(), capacity.clone());
         flow.set_rate(per_hour, 1);
         Arc::new(flow)
@@ -286,13 +301,13 @@ mod tests {
     fn fill(flow: &Arc<Flow>, destination: &str, bytes: usize, now: Instant) -> Vec<Seat> {
         let more = || {
             flow.admits((0, destination), false, now)
-                .then(|| flow.clone().seat(bytes))
+                .then(|| flow.clone().take_seat(bytes))
         };
         std::iter::from_fn(more).take(SEATS).collect()
     }
 
     #[test]
-    fn slow_flows_leave_room_for_the_next_one_whatever_their_size() {
+    fn slow_flows_leave_capacity_for_any_message_size() {
         for bytes in [1_000, 200_000] {
             let (capacity, now) = (Arc::default(), Instant::now());
             let fill = |_| fill(&flow(&capacity, Some(u32::MAX)), "d", bytes, now);
@@ -304,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_keeps_coming_does_not_starve_the_parked_ones() {
+    fn busy_lane_does_not_starve_parked_lanes() {
         let (flow, now) = (flow(&Arc::default(), Some(3600)), Instant::now());
         let mut seats = fill(&flow, "busy", 0, now);
         assert_eq!(seats.len(), 10);

@@ -1,5 +1,5 @@
-//! Rate limits and pauses beyond the node's own settings: the current rules, and the providers that
-//! it has mail for.
+//! Cluster-wide rate limits and pauses on a delivery node: the current rules, and the state of each
+//! provider that the node has mail for.
 
 pub(crate) mod connections;
 mod flow;
@@ -20,13 +20,14 @@ use proto::v1;
 use resource::Catalog;
 use tokio::sync::Notify;
 
-pub(crate) use flow::{Capacity, Flow, Seat};
+pub(crate) use flow::{Flow, LeaseCapacity, Seat};
 pub(crate) use provider::Provider;
 pub(crate) use rules::{EffectiveLimits, Rules};
 
 use crate::route::resolve::RouteKey;
 
-/// Maximum throttle signals queued for the allocator. Further ones pause only this node.
+/// Maximum throttling signals waiting to be sent to the allocator of cluster-wide limits. Further
+/// signals pause only this node.
 const SIGNALS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -37,11 +38,12 @@ pub(crate) struct Limits {
     providers: Mutex<HashMap<Arc<str>, Arc<Provider>>>,
     signals: Mutex<Vec<v1::ProviderSignal>>,
     nodes: AtomicU32,
-    pub(crate) capacity: Arc<Capacity>,
-    /// Pseudo-provider for flows across all providers, which pool limits, tenant limits and manual
-    /// pauses apply to.
+    pub(crate) capacity: Arc<LeaseCapacity>,
+    /// A pseudo-provider that covers mail to all providers. Pool limits, tenant limits and manual
+    /// pauses apply to it.
     all_providers: OnceLock<Arc<Provider>>,
-    /// Notified when the allocator needs a new report from this node.
+    /// Notified when this node should send a new demand report to the allocator of cluster-wide
+    /// limits.
     pub(crate) report_needed: Notify,
 }
 
@@ -54,7 +56,7 @@ impl Limits {
         self.revision.load(Ordering::Acquire)
     }
 
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Rules)) {
+    pub(crate) fn update_rules(&self, change: impl FnOnce(&mut Rules)) {
         let mut rules = self.rules.lock();
         let changed = Arc::make_mut(&mut rules);
         change(changed);
@@ -63,7 +65,7 @@ impl Limits {
     }
 
     pub(crate) fn apply_catalog(&self, catalog: &Catalog) {
-        self.change(|rules| rules.apply_catalog(catalog));
+        self.update_rules(|rules| rules.apply_catalog(catalog));
     }
 
     /// Returns the number of delivery nodes, as reported by the queue.
@@ -94,14 +96,16 @@ impl Limits {
         self.all_providers.get_or_init(|| Arc::new(new()))
     }
 
-    /// The providers that have metrics of their own.
+    /// Returns the known providers and smart hosts, which have their own metric labels.
     pub(crate) fn named_providers(&self) -> Vec<Arc<Provider>> {
         let providers = self.providers.lock();
-        let named = providers.values().filter(|provider| provider.is_named);
+        let named = providers
+            .values()
+            .filter(|provider| provider.has_own_metrics);
         named.cloned().collect()
     }
 
-    /// Forgets the providers that no next hop and no parked lane refers to.
+    /// Removes providers that no next hop and no paused queue lane refers to.
     pub(crate) fn forget_unused(&self) {
         self.all_providers().prune_flows();
         let is_used = |one: &Arc<Provider>| !one.prune_flows() || Arc::strong_count(one) > 1;
@@ -110,12 +114,12 @@ impl Limits {
             .retain(|_, provider| is_used(provider));
     }
 
-    /// Records that a provider is throttling. This node pauses immediately, and the others learn of
-    /// it through the allocator.
-    pub(crate) fn signal(&self, signal: v1::ProviderSignal, now: Instant) {
+    /// Records that a provider is throttling. This node pauses immediately. Other nodes are
+    /// informed through the allocator of cluster-wide limits.
+    pub(crate) fn report_throttling(&self, signal: v1::ProviderSignal, now: Instant) {
         if signal.pause_ms > 0 {
             let until = now + Duration::from_millis(signal.pause_ms.into());
-            self.change(|rules| rules.pause_locally(&signal, until));
+            self.update_rules(|rules| rules.pause_locally(&signal, until));
         }
         let mut signals = self.signals.lock();
         if signals.len() < SIGNALS_MAX {

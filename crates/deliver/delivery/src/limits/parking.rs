@@ -10,24 +10,31 @@ use parking_lot::Mutex;
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::limits::{Flow, Limits, Provider};
-use crate::notice::{LeaseNotice, Notices};
+use crate::notice::{LeaseNotice, NoticeSender};
 use crate::outcome::Outcomes;
-use crate::route::next_hop::{NextHopQueue, Surplus};
+use crate::route::next_hop::{ExcessItem, NextHopQueue};
 
-/// How long the queue keeps a lane parked unless this node wakes it. Its mail is then leased again.
+/// How long the queue keeps a lane (scheduling queue) paused for this node unless the node resumes
+/// it earlier. Its mail is then leased again.
 const PARK_DURATION: Duration = Duration::from_secs(600);
 
-/// Parks and wakes lanes (one tenant's mail of one class for one destination on one shard).
+/// Asks the queue to pause ("park") and resume ("wake") lanes for this node. A lane is one tenant's
+/// mail of one class for one destination on one shard.
 pub(crate) struct Parking {
-    /// The flows that have parked lanes, each with its provider.
+    /// The flows (one tenant's mail for one provider) that have paused lanes, each with its
+    /// provider.
     parked: Mutex<Vec<(Arc<Flow>, Arc<Provider>)>>,
     limits: Arc<Limits>,
     outcomes: Arc<Outcomes>,
-    notices: Notices,
+    notices: NoticeSender,
 }
 
 impl Parking {
-    pub(crate) fn new(limits: Arc<Limits>, outcomes: Arc<Outcomes>, notices: Notices) -> Parking {
+    pub(crate) fn new(
+        limits: Arc<Limits>,
+        outcomes: Arc<Outcomes>,
+        notices: NoticeSender,
+    ) -> Parking {
         Parking {
             parked: Mutex::default(),
             limits,
@@ -36,21 +43,23 @@ impl Parking {
         }
     }
 
-    /// Parks an item that is manually paused on all routes. Returns any other item.
+    /// If a manual pause covers the item on every route, returns it to the queue and pauses its
+    /// lane. Otherwise gives the item back to the caller.
     pub(crate) fn park_if_paused(&self, work: DeliveryItem) -> Option<DeliveryItem> {
         let mail = (work.destination(), work.tenant(), work.class());
         let Some(pause) = self.limits.rules().lane_pause(mail, now()) else {
             return Some(work);
         };
-        let everybody = self.limits.all_providers();
-        let flow = everybody.flow(work.tenant(), work.class());
-        self.park_lane(work, flow, everybody.clone(), pause.text);
+        let all_providers = self.limits.all_providers();
+        let flow = all_providers.flow(work.tenant(), work.class());
+        self.park_lane(work, flow, all_providers.clone(), pause.text);
         None
     }
 
-    /// Returns an item that its next hop cannot keep to the queue.
-    pub(crate) fn park(&self, next_hop: &NextHopQueue, surplus: Surplus) {
-        let Surplus {
+    /// Returns an item to the queue because its next hop is paused or has too many items, and
+    /// pauses the item's lane.
+    pub(crate) fn park(&self, next_hop: &NextHopQueue, surplus: ExcessItem) {
+        let ExcessItem {
             work,
             flow,
             provider,
@@ -71,9 +80,10 @@ impl Parking {
                 provider.name()
             ),
         };
-        // Defer instead of parking, because other mail in the lane may take another route.
+        // Defer this one item instead of pausing its whole lane, because other mail in the lane may
+        // take another route.
         let is_routed = self.limits.rules().is_routed_by_sender(work.tenant());
-        if is_routed && !is_wide && !next_hop.via.smart_hosts().is_empty() {
+        if is_routed && !is_wide && !next_hop.route.smart_hosts().is_empty() {
             next_hop.track_unattempted(&work);
             // RFC 3463 X.4.5: mail system congestion.
             return self.outcomes.defer_untried(work, "4.4.5", &text);
@@ -83,7 +93,7 @@ impl Parking {
         self.park_lane(work, flow, provider, text);
     }
 
-    /// Releases an item and asks the queue to park its lane.
+    /// Releases an item's lease and asks the queue to stop leasing items of its lane to this node.
     fn park_lane(
         &self,
         work: DeliveryItem,
@@ -97,7 +107,7 @@ impl Parking {
             tenant: flow.tenant.clone(),
             class: flow.class.clone(),
         };
-        // Hold the lock so that parks and wakes of the lane reach the queue in order.
+        // Hold the lock so that pause and resume requests for the lane reach the queue in order.
         let mut parked = self.parked.lock();
         if flow.park(&lane) {
             parked.push((flow, provider));
@@ -109,26 +119,26 @@ impl Parking {
         };
         self.notices.send(LeaseNotice::Park(lane, Some(pause)));
         drop(parked);
-        self.outcomes.give_up(work.item, StopReason::Fenced);
+        self.outcomes.abandon(work.item, StopReason::Fenced);
     }
 
-    /// Wakes lanes of the flows that have room and are not paused.
+    /// Resumes paused queue lanes whose flow has free capacity and is not covered by a pause rule.
     pub(crate) fn wake_lanes(&self, now: Instant) {
         let rules = self.limits.rules();
         self.parked.lock().retain(|(flow, provider)| {
-            let may = |destination: &str| {
+            let is_unpaused = |destination: &str| {
                 let mail = (destination, &*flow.tenant, &*flow.class);
                 rules.blocking_pause(provider, mail, now).is_none()
             };
-            if may("") {
-                let lanes = flow.wake(|lane| may(&lane.destination), now);
+            if is_unpaused("") {
+                let lanes = flow.wake(|lane| is_unpaused(&lane.destination), now);
                 self.wake(provider, lanes);
             }
             flow.has_parked()
         });
     }
 
-    /// Wakes the lanes whose route has changed.
+    /// Resumes the paused queue lanes whose route has changed.
     pub(crate) fn wake_rerouted(&self, is_moved: impl Fn(&Lane) -> bool) {
         self.parked.lock().retain(|(flow, provider)| {
             self.wake(provider, flow.wake_matching(&is_moved));

@@ -1,5 +1,5 @@
-//! A provider: a group of next hops that are throttled and paused together. Either a known one such
-//! as Gmail, or one MX site, smart host list or target list.
+//! A provider: a group of next hops that are throttled and paused together. It is either a known
+//! mailbox provider such as Gmail, or one set of MX hosts, smart hosts or configured targets.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -10,42 +10,43 @@ use pacing::RATE_WINDOW;
 use parking_lot::Mutex;
 use resource::{SmartHost, Target, TlsPolicy};
 
-use super::flow::{Capacity, Flow};
+use super::flow::{Flow, LeaseCapacity};
 use crate::route::resolve::RouteKey;
 
-/// How long a destination's backlog, as reported in a handout, stays valid unless its lane is
-/// parked.
+/// How long the backlog size that the queue reports with a leased item stays valid, unless the
+/// item's lane is paused.
 const BACKLOG_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Provider {
-    /// See [`pacing::provider_name`].
-    pub(crate) key: Arc<str>,
+    /// The key that identifies the provider on all nodes. [`pacing::provider_name`] extracts the
+    /// display name from it.
+    pub(crate) provider_key: Arc<str>,
     /// Whether this is a known provider or a smart host. There are few, so each has its own
     /// metrics.
-    pub(crate) is_named: bool,
-    capacity: Arc<Capacity>,
+    pub(crate) has_own_metrics: bool,
+    capacity: Arc<LeaseCapacity>,
     state: Mutex<ProviderState>,
 }
 
 #[derive(Debug, Default)]
 struct ProviderState {
-    /// Flows by tenant, one per traffic class.
+    /// Leased-item accounting for this provider, by tenant, with one entry per traffic class.
     flows: HashMap<Arc<str>, Vec<Arc<Flow>>>,
     /// Counts of accepted messages, in one-second buckets.
     accepted: VecDeque<(Instant, u32)>,
-    /// Items that wait in the queue, by shard and destination.
+    /// Number of items waiting in the queue and when that figure expires, by shard and destination.
     backlog: HashMap<(u32, Arc<str>), (u64, Instant)>,
 }
 
-/// Builds a key from `name` and a hash of `whole`. Must be stable across nodes and versions.
-fn key_with_hash(name: &str, whole: &str) -> String {
-    let tag = message::Digest::compute(whole.as_bytes());
+/// Builds a key from `name` and a hash of `identity`. Must be stable across nodes and versions.
+fn key_with_hash(name: &str, identity: &str) -> String {
+    let tag = message::Digest::compute(identity.as_bytes());
     let tag = data_encoding::HEXLOWER.encode(&tag.0[..8]);
     format!("{}#{tag}", name.trim_end_matches('.').to_ascii_lowercase())
 }
 
-fn account(host: &SmartHost) -> String {
+fn account_description(host: &SmartHost) -> String {
     let login = host.login.as_ref();
     let credential = login.map_or("", |login| &login.credential);
     let username = login.and_then(|login| login.username.as_deref());
@@ -55,9 +56,9 @@ fn account(host: &SmartHost) -> String {
     account
 }
 
-/// Includes how the server is spoken to. A refusal caused by one tenant's TLS or LMTP setting
-/// must not slow down another tenant's mail to the same server.
-fn server(target: &Target) -> String {
+/// Describes a target for use in a provider key, including its TLS and LMTP settings. A rejection
+/// caused by one tenant's settings must not slow down another tenant's mail to the same server.
+fn server_description(target: &Target) -> String {
     match (target.tls, target.lmtp) {
         (TlsPolicy::Opportunistic, false) => target.to_string(),
         (tls, lmtp) => format!("{target} {tls:?} {lmtp}"),
@@ -67,7 +68,7 @@ fn server(target: &Target) -> String {
 /// Returns a smart host's limit key. Each account has its own limits, as does each tenant without a
 /// login.
 pub(super) fn smart_host_key(host: &SmartHost) -> String {
-    key_with_hash(&host.target.host.to_string(), &account(host))
+    key_with_hash(&host.target.host.to_string(), &account_description(host))
 }
 
 pub(super) fn key(via: &RouteKey) -> Arc<str> {
@@ -79,11 +80,11 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
         },
         RouteKey::Fixed(targets) => (
             targets.first().map(|target| target.host.to_string()),
-            targets.iter().map(server).collect(),
+            targets.iter().map(server_description).collect(),
         ),
         RouteKey::SmartHosts(hosts) => (
             hosts.first().map(|host| host.target.host.to_string()),
-            hosts.iter().map(account).collect(),
+            hosts.iter().map(account_description).collect(),
         ),
     };
     let name = first.as_ref().or(all.first()).map_or("", |name| name);
@@ -91,10 +92,14 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
 }
 
 impl Provider {
-    pub(super) fn new(key: Arc<str>, via: &RouteKey, capacity: Arc<Capacity>) -> Provider {
+    pub(super) fn new(
+        provider_key: Arc<str>,
+        via: &RouteKey,
+        capacity: Arc<LeaseCapacity>,
+    ) -> Provider {
         Provider {
-            key,
-            is_named: via.provider().is_some() || !via.smart_hosts().is_empty(),
+            provider_key,
+            has_own_metrics: via.provider().is_some() || !via.smart_hosts().is_empty(),
             capacity,
             state: Mutex::default(),
         }
@@ -102,7 +107,7 @@ impl Provider {
 
     /// Returns the provider's display name.
     pub(crate) fn name(&self) -> &str {
-        pacing::provider_name(&self.key)
+        pacing::provider_name(&self.provider_key)
     }
 
     /// Returns the flow for a tenant and traffic class, creating it if needed.
@@ -155,20 +160,22 @@ impl Provider {
         ttl: Option<Duration>,
         now: Instant,
     ) {
-        if self.is_named && items > 0 {
+        if self.has_own_metrics && items > 0 {
             let until = now + ttl.unwrap_or(BACKLOG_TTL);
             let backlog = &mut self.state.lock().backlog;
             backlog.insert((shard, destination.into()), (items, until));
         }
     }
 
-    /// Clears a lane's backlog. Its next handouts report it again.
+    /// Clears the recorded backlog of a lane's shard and destination. The queue reports it again
+    /// with the next leased item.
     pub(crate) fn forget_backlog(&self, lane: &Lane) {
         let backlog = &mut self.state.lock().backlog;
         backlog.remove(&(lane.shard, lane.destination.clone()));
     }
 
-    /// Returns the provider's backlog in the queue, as reported by handouts.
+    /// Returns the number of items waiting in the queue for this provider, as last reported with
+    /// leased items.
     pub(crate) fn backlog(&self, now: Instant) -> u64 {
         let backlog = &mut self.state.lock().backlog;
         backlog.retain(|_, (_, until)| now < *until);

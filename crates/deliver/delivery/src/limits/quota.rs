@@ -15,8 +15,8 @@ use util::clock::unix_ms;
 
 use crate::clock::now;
 
-/// A node reserves one in this many of the daily quota at once. At most thirty batches expire per
-/// day, 1.5% of the limit. Small quotas are counted exactly.
+/// A node reserves the daily quota divided by this value at once. At most thirty such batches
+/// expire unused per day, which is 1.5% of the limit. Small quotas are counted exactly.
 const RESERVATION_DIVISOR: u32 = 2_000;
 /// Reserved recipients that are unused after this long count as used.
 const RESERVATION_TTL: Duration = Duration::from_secs(50 * 60);
@@ -56,25 +56,25 @@ impl Quota {
 
 /// This node's reservation state for one account.
 #[derive(Debug, Default)]
-struct Account {
+struct QuotaReservation {
     /// Recipients reserved but not yet used.
-    left: u32,
+    remaining: u32,
     /// When the last reservation was made.
     reserved_at: Option<Instant>,
     /// Set while no recipients are available: until when, and why.
     exhausted: Option<(Instant, Arc<str>)>,
 }
 
-impl Account {
+impl QuotaReservation {
     fn take(&mut self, wanted: u32, now: Instant) -> u32 {
         if self
             .reserved_at
             .is_none_or(|at| now >= at + RESERVATION_TTL)
         {
-            self.left = 0;
+            self.remaining = 0;
         }
-        let taken = wanted.min(self.left);
-        self.left -= taken;
+        let taken = wanted.min(self.remaining);
+        self.remaining -= taken;
         taken
     }
 }
@@ -82,8 +82,9 @@ impl Account {
 /// This node's reservations for all accounts with a quota.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
-    /// The limit is part of the key, so a raised limit counts at once.
-    accounts: Mutex<HashMap<Quota, Account>>,
+    /// Reservation state by quota. The key includes the daily limit, so a raised limit takes effect
+    /// immediately.
+    accounts: Mutex<HashMap<Quota, QuotaReservation>>,
     /// Held during a reservation request, so that one connection requests for all waiting ones.
     reservation_lock: tokio::sync::Mutex<()>,
 }
@@ -98,16 +99,16 @@ impl Quotas {
         }
         let _turn = self.reservation_lock.lock().await;
         taken += self.take_reserved(quota, wanted - taken);
-        if taken == wanted || self.closed(quota).is_some() {
+        if taken == wanted || self.exhaustion_backoff(quota).is_some() {
             return taken;
         }
         let wanted = wanted - taken;
-        let asked = queue.reserve_recipients(ReserveRecipientsRequest {
+        let request = queue.reserve_recipients(ReserveRecipientsRequest {
             account: quota.account.to_string(),
             limit: quota.recipients,
             wanted: wanted.max(quota.recipients / RESERVATION_DIVISOR),
         });
-        let answer = asked.await;
+        let answer = request.await;
         if let Err(error) = &answer {
             tracing::warn!(
                 error = error.to_string(),
@@ -129,7 +130,7 @@ impl Quotas {
     /// Returns recipients that the host did not accept to the quota.
     pub(crate) fn refund(&self, quota: &Quota, recipients: u32) {
         if let Some(account) = self.accounts.lock().get_mut(quota) {
-            account.left = account.left.saturating_add(recipients);
+            account.remaining = account.remaining.saturating_add(recipients);
             if recipients > 0 {
                 account.exhausted = None;
             }
@@ -137,20 +138,20 @@ impl Quotas {
     }
 
     /// Returns the remaining backoff if the quota is exhausted or unavailable.
-    pub(crate) fn closed(&self, quota: &Quota) -> Option<Pause> {
+    pub(crate) fn exhaustion_backoff(&self, quota: &Quota) -> Option<Pause> {
         let accounts = self.accounts.lock();
-        let (until, why) = accounts.get(quota)?.exhausted.as_ref()?;
+        let (until, reason) = accounts.get(quota)?.exhausted.as_ref()?;
         let time = until.checked_duration_since(now())?;
         (!time.is_zero()).then(|| Pause {
             duration: time,
             cause: PauseCause::Asked,
-            text: why.clone(),
+            text: reason.clone(),
         })
     }
 }
 
 fn apply_reservation(
-    account: &mut Account,
+    account: &mut QuotaReservation,
     limit: u32,
     answer: Result<ReserveRecipientsResponse, CallError>,
     now: Instant,
@@ -158,8 +159,8 @@ fn apply_reservation(
 ) {
     account.exhausted = match answer {
         Ok(answer) if answer.granted > 0 => {
-            // Any older reservation now expires together with this one.
-            account.left += answer.granted;
+            // Add to any remaining older reservation, which now expires together with this one.
+            account.remaining += answer.granted;
             account.reserved_at = Some(now);
             None
         }
@@ -202,7 +203,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        let mut account = Account::default();
+        let mut account = QuotaReservation::default();
         assert_eq!(account.take(1, now), 0);
         apply_reservation(&mut account, 1_000, granted(10), now, 0);
         assert_eq!((account.take(4, now), account.take(9, now)), (4, 6));
@@ -213,24 +214,24 @@ mod tests {
     #[test]
     fn exhausted_quota_reports_reset_time() {
         let (now, unix_ms) = (Instant::now(), 20_000 * 86_400_000);
-        let mut account = Account::default();
+        let mut account = QuotaReservation::default();
         for (hours, waits) in [(2, HOUR), (0, Duration::ZERO)] {
             let answer = ReserveRecipientsResponse {
                 more_at_ms: unix_ms + hours * 3_600_000,
                 ..Default::default()
             };
             apply_reservation(&mut account, 500, Ok(answer), now, unix_ms);
-            let (until, why) = account.exhausted.clone().expect("it is closed");
+            let (until, reason) = account.exhausted.clone().expect("it is closed");
             assert_eq!(until - now, waits);
-            let says = format!(
+            let expected = format!(
                 "the 500 recipients a day that the smart host takes (limits.recipientsPerDay) are used up; more mail goes from 0{hours}:00 UTC on"
             );
-            assert_eq!(*why, *says);
+            assert_eq!(*reason, *expected);
         }
     }
 
     #[test]
-    fn an_account_is_known_by_its_host_and_its_login() {
+    fn quota_account_is_keyed_by_host_and_login() {
         let host = |name: &str, port, credential: &str| SmartHost {
             target: resource::Target {
                 host: resource::Host::Name(name.into()),
@@ -256,11 +257,12 @@ mod tests {
             recipient_domains: Default::default(),
             owner: None,
         };
-        let of = |name, port, credential| Quota::for_host(&host(name, port, credential)).unwrap();
-        let own = of("smtp.test", 587, "shop/a");
-        assert_eq!(own, of("smtp.test", 465, "shop/a"));
-        assert_ne!(own, of("smtp.test", 587, "shop/b"));
-        assert_ne!(own, of("other.test", 587, "shop/a"));
+        let quota_for =
+            |name, port, credential| Quota::for_host(&host(name, port, credential)).unwrap();
+        let own = quota_for("smtp.test", 587, "shop/a");
+        assert_eq!(own, quota_for("smtp.test", 465, "shop/a"));
+        assert_ne!(own, quota_for("smtp.test", 587, "shop/b"));
+        assert_ne!(own, quota_for("other.test", 587, "shop/a"));
         assert_eq!(own.account.len(), 2 * NAME_HASH_BYTES);
         let without_login = |owner: Option<&str>| {
             Quota::for_host(&SmartHost {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pacing::{LONG_PAUSE, hourly_rate, millis};
+use pacing::{LONG_PAUSE_THRESHOLD, hourly_rate, millis};
 use proto::v1;
 use resource::pacing::{Pacing, SharedLimits};
 use resource::{Catalog, SmartHost};
@@ -18,7 +18,8 @@ struct Throttle {
     /// The throttle as received. Its `paused_ms` is relative to the time of receipt.
     throttle: v1::Throttle,
     until: Instant,
-    /// Whether the allocator has not confirmed this throttle. It then expires with its pause.
+    /// Whether only this node knows the throttle, because the cluster-wide allocator has not
+    /// confirmed it. Such a throttle is removed when its pause ends.
     is_local: bool,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct Rules {
     /// Tenants whose mail for one destination may take different routes.
     routed_by_sender: Arc<HashSet<Arc<str>>>,
     /// Manual pauses, with their end times on this node's clock.
-    pauses: Vec<(v1::ManualPause, Option<Instant>)>,
+    manual_pause_count: Vec<(v1::ManualPause, Option<Instant>)>,
     /// Throttles by provider key.
     throttles: HashMap<String, Vec<Throttle>>,
 }
@@ -54,7 +55,8 @@ impl EffectiveLimits {
         self.rules.revision
     }
 
-    /// Returns whether connections need slots from the cluster-wide allocator.
+    /// Returns whether connections to the next hop count against a cluster-wide limit, so that the
+    /// allocator must grant them.
     pub(crate) fn is_limited(&self) -> bool {
         !self.limits.is_empty() || self.throttled_until.is_some()
     }
@@ -71,7 +73,7 @@ impl EffectiveLimits {
     }
 }
 
-fn wide(limit: v1::SharedLimit) -> v1::SharedLimit {
+fn cross_provider(limit: v1::SharedLimit) -> v1::SharedLimit {
     v1::SharedLimit {
         is_wide: true,
         ..limit
@@ -90,7 +92,8 @@ fn limit(key: String, field: String, limits: SharedLimits) -> Option<v1::SharedL
     })
 }
 
-/// Where a smart host's limits are set. Metrics use the text up to the first comma as a label.
+/// Describes where a smart host's limits are configured. Metrics use the text up to the first comma
+/// as a label.
 fn smart_host_field(host: &SmartHost) -> String {
     let place = match &host.owner {
         Some(tenant) => format!("a RelayDomain of tenant {tenant}"),
@@ -108,11 +111,11 @@ impl Rules {
         self.pacing = catalog.pacing().clone();
         let (pool, limits) = catalog.pool_limits();
         let field = format!("spec.poolLimits of the DeliveryPool {pool}");
-        self.pool = limit(format!("pool {pool}"), field, limits).map(wide);
+        self.pool = limit(format!("pool {pool}"), field, limits).map(cross_provider);
         let tenants = self.pacing.tenants().filter_map(|(name, tenant)| {
             let field = format!("spec.pacing.tenants[{name}].limits of the RelayCluster");
             let limit = limit(format!("tenant {name}"), field, tenant.limits)?;
-            Some((name.to_string(), wide(limit)))
+            Some((name.to_string(), cross_provider(limit)))
         });
         self.tenants = Arc::new(tenants.collect());
         self.routed_by_sender = Arc::new(catalog.tenants_routed_by_sender());
@@ -124,19 +127,19 @@ impl Rules {
             let left = Duration::from_millis(pause.until_ms.saturating_sub(unix_ms));
             now.checked_add(left).filter(|_| pause.until_ms > 0)
         };
-        self.pauses = (all.pauses.iter())
+        self.manual_pause_count = (all.pauses.iter())
             .map(|pause| (pause.clone(), end(pause)))
             .collect();
         let before = std::mem::take(&mut self.throttles).into_values().flatten();
         for requested in all.throttles {
             let until = now + Duration::from_millis(requested.paused_ms.into());
-            self.throttle(requested, until, false);
+            self.add_throttle(requested, until, false);
         }
         for local in before.filter(|one| one.is_local && now < one.until) {
             let confirms =
                 |one: &Throttle| one.throttle.tenant == local.throttle.tenant && now < one.until;
             if !self.throttles_of(&local.throttle.provider).any(confirms) {
-                self.throttle(local.throttle, local.until, true);
+                self.add_throttle(local.throttle, local.until, true);
             }
         }
     }
@@ -154,10 +157,10 @@ impl Rules {
                 !one.is_local || one.throttle.tenant != requested.tenant || one.until > until
             });
         }
-        self.throttle(requested, until, true);
+        self.add_throttle(requested, until, true);
     }
 
-    fn throttle(&mut self, requested: v1::Throttle, until: Instant, is_local: bool) {
+    fn add_throttle(&mut self, requested: v1::Throttle, until: Instant, is_local: bool) {
         let all = self
             .throttles
             .entry(requested.provider.clone())
@@ -174,14 +177,14 @@ impl Rules {
     }
 
     /// Returns whether any listed pause has expired.
-    pub(crate) fn is_stale(&self, now: Instant) -> bool {
+    pub(crate) fn has_expired_pauses(&self, now: Instant) -> bool {
         let mut throttles = self.throttles.values().flatten();
-        let mut ends = self.pauses.iter().filter_map(|(_, end)| *end);
+        let mut ends = self.manual_pause_count.iter().filter_map(|(_, end)| *end);
         throttles.any(|one| one.is_local && now >= one.until) || ends.any(|end| now >= end)
     }
 
     pub(crate) fn expire(&mut self, now: Instant) {
-        (self.pauses).retain(|(_, end)| end.is_none_or(|end| now < end));
+        (self.manual_pause_count).retain(|(_, end)| end.is_none_or(|end| now < end));
         self.throttles.retain(|_, all| {
             all.retain(|one| !one.is_local || now < one.until);
             !all.is_empty()
@@ -189,12 +192,15 @@ impl Rules {
     }
 
     /// Returns the number of manual pauses.
-    pub(crate) fn pauses(&self) -> usize {
-        self.pauses.len()
+    pub(crate) fn manual_pause_count(&self) -> usize {
+        self.manual_pause_count.len()
     }
 
     pub(crate) fn listed_pauses(&self) -> Vec<v1::ManualPause> {
-        self.pauses.iter().map(|(pause, _)| pause.clone()).collect()
+        self.manual_pause_count
+            .iter()
+            .map(|(pause, _)| pause.clone())
+            .collect()
     }
 
     /// Returns `Some` if a pool or tenant limit applies across all providers, with its hourly rate
@@ -205,7 +211,8 @@ impl Rules {
         Some(limits.filter_map(hourly_rate).min())
     }
 
-    /// Returns the current throttles, for sending to a new allocator.
+    /// Returns the current provider throttles with their remaining time, for resending after the
+    /// allocator of cluster-wide limits has changed.
     pub(crate) fn current_throttles(&self, now: Instant) -> Vec<v1::Throttle> {
         let left = |one: &Throttle| v1::Throttle {
             paused_ms: millis(one.until.saturating_duration_since(now)),
@@ -261,15 +268,15 @@ impl Rules {
         limits.extend(self.pool.clone());
         limits.sort_by(|one, other| other.key.cmp(&one.key));
         limits.dedup_by(|one, other| one.key == other.key);
-        let of_all = || {
-            let throttles = self.throttles_of(&provider.key);
+        let provider_wide = || {
+            let throttles = self.throttles_of(&provider.provider_key);
             throttles.filter(|one| one.throttle.tenant.is_empty())
         };
-        let learned = of_all().map(|one| one.throttle.per_hour);
+        let learned = provider_wide().map(|one| one.throttle.per_hour);
         let rates = limits.iter().filter_map(hourly_rate).chain(learned);
         EffectiveLimits {
             per_hour: rates.filter(|rate| *rate > 0).min(),
-            throttled_until: of_all().map(|one| one.until).max(),
+            throttled_until: provider_wide().map(|one| one.until).max(),
             slow_start: known.is_some_and(|known| known.limits.connections > 0),
             messages_per_connection: known.and_then(|known| known.messages_per_connection),
             limits,
@@ -279,7 +286,7 @@ impl Rules {
 
     /// Whether any mail is paused.
     pub(crate) fn has_pauses(&self) -> bool {
-        !self.pauses.is_empty() || !self.throttles.is_empty()
+        !self.manual_pause_count.is_empty() || !self.throttles.is_empty()
     }
 
     /// Returns the pause that keeps this mail in the queue. An empty `destination`, `tenant` or
@@ -292,7 +299,7 @@ impl Rules {
     ) -> Option<v1::Constraint> {
         match self.longest_manual_pause(provider.name(), (destination, tenant, class), now) {
             Some((pause, end)) => Some(manual_pause_constraint(pause, end.map(|end| end - now))),
-            None => self.provider_pause(provider, tenant, LONG_PAUSE, now),
+            None => self.provider_pause(provider, tenant, LONG_PAUSE_THRESHOLD, now),
         }
     }
 
@@ -319,24 +326,24 @@ impl Rules {
                 && ["", class].contains(&&*pause.class)
                 && end.is_none_or(|end| now < end)
         };
-        let pauses = self.pauses.iter().filter(fits);
+        let pauses = self.manual_pause_count.iter().filter(fits);
         pauses.max_by_key(|(_, end)| (end.is_none(), *end))
     }
 
-    /// Returns a provider-requested pause that is specific to the tenant or has more than `longer`
-    /// remaining.
+    /// Returns a provider-requested pause that is specific to the tenant or has more than
+    /// `min_remaining` remaining.
     pub(crate) fn provider_pause(
         &self,
         provider: &Provider,
         tenant: &str,
-        longer: Duration,
+        min_remaining: Duration,
         now: Instant,
     ) -> Option<v1::Constraint> {
         let holds = |one: &&Throttle| match &*one.throttle.tenant {
-            "" => one.until > now + longer,
+            "" => one.until > now + min_remaining,
             paused => paused == tenant && one.until > now,
         };
-        let throttles = self.throttles_of(&provider.key).filter(holds);
+        let throttles = self.throttles_of(&provider.provider_key).filter(holds);
         let Throttle {
             throttle: requested,
             until,

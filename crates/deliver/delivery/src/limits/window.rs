@@ -11,12 +11,13 @@
 
 use std::time::{Duration, Instant};
 
-/// Initial window for a configured next hop.
+/// Initial connection limit for a configured next hop.
 const WINDOW_START: u32 = 20;
-/// Initial window for MX hosts, as in Postfix. Each success adds one until the first failure.
+/// Initial connection limit for MX hosts, as in Postfix. Each success adds one connection until the
+/// first failure.
 const WINDOW_SLOW_START: u32 = 5;
-/// Maximum consecutive failures before backing off, whatever the window. Enough to rule out a
-/// single unlucky route.
+/// Maximum consecutive connection failures before backing off, whatever the current connection
+/// limit. Enough to rule out a single unlucky route.
 const FAILURES_BEFORE_BACKOFF: u32 = 5;
 /// Initial backoff, doubled on each further outage.
 const BACKOFF_MIN: Duration = Duration::from_secs(15);
@@ -27,16 +28,16 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(5);
 /// Maximum probe delay. A raised limit is noticed within this time.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(600);
-/// Fixed-point scale of the window: units per connection.
+/// Fixed-point scale of the adaptive connection limit: the number of units per connection.
 const SCALE: u32 = 1 << 10;
 
 /// The adaptive connection limit of one next hop.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionWindow {
-    /// The window in units of 1/[`SCALE`] connection. Never below one connection.
+    /// The current connection limit in units of 1/[`SCALE`] connection. Never below one connection.
     size: u32,
     limit: u32,
-    is_starting: bool,
+    in_slow_start: bool,
     consecutive_failures: u32,
     consecutive_backoffs: u32,
     observed_limit: Option<ObservedLimit>,
@@ -47,7 +48,7 @@ pub(crate) struct ConnectionWindow {
 struct ObservedLimit {
     connections: u32,
     /// When to next probe beyond the limit.
-    until: Instant,
+    next_probe_at: Instant,
     /// The current probe delay.
     probe_delay: Duration,
 }
@@ -59,7 +60,7 @@ impl ConnectionWindow {
         ConnectionWindow {
             size: WINDOW_START.min(limit) * SCALE,
             limit,
-            is_starting: false,
+            in_slow_start: false,
             consecutive_failures: 0,
             consecutive_backoffs: 0,
             observed_limit: None,
@@ -71,12 +72,12 @@ impl ConnectionWindow {
         let window = ConnectionWindow::new(limit);
         ConnectionWindow {
             size: window.size.min(WINDOW_SLOW_START * SCALE),
-            is_starting: true,
+            in_slow_start: true,
             ..window
         }
     }
 
-    /// Connections allowed now.
+    /// Returns the number of concurrent connections currently allowed.
     pub(crate) fn connections(&self) -> u32 {
         self.size / SCALE
     }
@@ -84,7 +85,9 @@ impl ConnectionWindow {
     /// Returns the connections allowed at `now`, including room for a probe beyond the observed
     /// limit if one is due.
     pub(crate) fn connections_at(&self, now: Instant) -> u32 {
-        let due = self.observed_limit.filter(|allowed| now >= allowed.until);
+        let due = self
+            .observed_limit
+            .filter(|allowed| now >= allowed.next_probe_at);
         let one_more = due.map_or(0, |allowed| allowed.connections + 1);
         self.connections().max(one_more.min(self.limit))
     }
@@ -94,10 +97,10 @@ impl ConnectionWindow {
         self.consecutive_failures = 0;
         self.consecutive_backoffs = 0;
         let limit = match self.observed_limit {
-            Some(allowed) => allowed.connections + u32::from(now >= allowed.until),
+            Some(allowed) => allowed.connections + u32::from(now >= allowed.next_probe_at),
             None => self.limit,
         };
-        let successes = if self.is_starting {
+        let successes = if self.in_slow_start {
             1
         } else {
             self.connections().max(1)
@@ -112,7 +115,7 @@ impl ConnectionWindow {
             && connections > allowed.connections
         {
             // The host's limit has risen, so probe again immediately.
-            (allowed.connections, allowed.until) = (connections, now);
+            (allowed.connections, allowed.next_probe_at) = (connections, now);
             allowed.probe_delay = Duration::ZERO;
         }
     }
@@ -120,9 +123,12 @@ impl ConnectionWindow {
     /// Records that a connection was rejected while `others` are established or dialing.
     pub(crate) fn record_limit_reached(&mut self, others: u32, now: Instant) {
         let others = others.max(1);
-        self.is_starting = false;
-        // Simultaneous rejections each report fewer others, but count as one for the probe delay.
-        let before = self.observed_limit.filter(|allowed| now >= allowed.until);
+        self.in_slow_start = false;
+        // Several simultaneous rejections lower the limit one after another, but increase the probe
+        // delay only once.
+        let before = self
+            .observed_limit
+            .filter(|allowed| now >= allowed.next_probe_at);
         let probe_delay = match (before, self.observed_limit) {
             (Some(before), _) => before.probe_delay.saturating_mul(2),
             (None, Some(same)) => same.probe_delay,
@@ -131,7 +137,7 @@ impl ConnectionWindow {
         let probe_delay = probe_delay.clamp(PROBE_DELAY_MIN, PROBE_DELAY_MAX);
         self.observed_limit = Some(ObservedLimit {
             connections: others,
-            until: now + probe_delay,
+            next_probe_at: now + probe_delay,
             probe_delay,
         });
         self.size = self.size.min(others * SCALE);
@@ -142,13 +148,13 @@ impl ConnectionWindow {
     pub(crate) fn record_failure(&mut self, jitter: u8) -> Option<Duration> {
         let cohort = self.connections().min(FAILURES_BEFORE_BACKOFF);
         self.size = self.size.saturating_sub(SCALE).max(SCALE);
-        (self.consecutive_failures, self.is_starting) = (self.consecutive_failures + 1, false);
+        (self.consecutive_failures, self.in_slow_start) = (self.consecutive_failures + 1, false);
         (self.consecutive_failures >= cohort).then(|| self.start_backoff(jitter))
     }
 
     /// Marks the next hop as down and returns the backoff.
     pub(crate) fn start_backoff(&mut self, jitter: u8) -> Duration {
-        (self.consecutive_failures, self.is_starting) = (0, false);
+        (self.consecutive_failures, self.in_slow_start) = (0, false);
         // Rejections during an outage say nothing about the host's real limit.
         self.observed_limit = None;
         // Probe with a single connection after the backoff.
@@ -165,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_of_successes_adds_about_one_and_the_limit_holds() {
+    fn window_grows_additively_up_to_the_limit() {
         let mut window = ConnectionWindow::new(30);
         assert_eq!(window.connections(), 20);
         for _ in 0..22 {
@@ -199,12 +205,13 @@ mod tests {
     fn host_limit_is_learned_and_probed_with_backoff() {
         let mut now = Instant::now();
         let mut window = ConnectionWindow::new(20);
-        // Twenty connect at once and two are accepted.
+        // Simulate twenty simultaneous connections, of which the host accepts only two.
         for others in (2..20).rev() {
             window.record_limit_reached(others, now);
         }
         assert_eq!(window.connections_at(now), 2);
-        // The probe happens even while the two stay busy.
+        // After the probe delay a third connection is allowed, even if the first two are still
+        // busy.
         assert_eq!(window.connections_at(now + PROBE_DELAY_MIN), 3);
         let mut tried = 0;
         for _ in 0..3600 * 10 {
@@ -218,7 +225,8 @@ mod tests {
             assert_eq!(window.connections(), 2);
         }
         assert!((7..=14).contains(&tried), "{tried} in an hour");
-        // The host allows more from now on.
+        // The host now accepts any number of connections, so the limit must grow back to the
+        // maximum.
         for _ in 0..PROBE_DELAY_MAX.as_secs() + 400 {
             now += Duration::from_secs(1);
             window.record_success(now);
@@ -235,7 +243,8 @@ mod tests {
             .expect("dead after a cohort");
         assert_eq!(first, BACKOFF_MIN);
         assert_eq!(window.connections(), 1);
-        // A single probe decides from now on.
+        // After a backoff only one connection is allowed, so each further failure starts a longer
+        // backoff.
         assert_eq!(window.record_failure(0), Some(BACKOFF_MIN * 2));
         for _ in 0..20 {
             let pause = window.record_failure(255).expect("still dead");

@@ -7,7 +7,7 @@ use crate::attempt::DeliveryItem;
 use crate::route::Hop;
 
 /// Logs one line for each recipient's result.
-pub(crate) fn log(
+pub(crate) fn log_results(
     work: &DeliveryItem,
     results: &[v1::RecipientResult],
     hop: Option<&Hop>,
@@ -32,7 +32,7 @@ pub(crate) fn log(
             address = result.remote_address,
             tls = result.tls,
             dkim = result.dkim_selectors.join(","),
-            reply = %detail.redact_reply(&reply(result), to),
+            reply = %detail.redact_reply(&format_reply(result), to),
             // Counted as in `queue list`: includes failed connections and this attempt.
             tries = work.handout.attempts + work.handout.unreached + 1,
             delay_seconds = seconds,
@@ -42,9 +42,10 @@ pub(crate) fn log(
 }
 
 /// Formats the next hop's reply or, without one, the error with its DSN status code (RFC 3463).
-fn reply(result: &v1::RecipientResult) -> String {
+fn format_reply(result: &v1::RecipientResult) -> String {
     match result.code {
-        // The text begins with the next hop's own status.
+        // The text already starts with the next hop's enhanced status code, so add only the reply
+        // code.
         code @ 1.. => format!("{code} {}", result.text),
         0 => format!("{} {}", result.enhanced, result.text),
     }
@@ -61,18 +62,18 @@ mod tests {
 
     #[test]
     fn reply_is_verbatim_or_prefixed_with_status() {
-        let said = v1::RecipientResult {
+        let remote_reply = v1::RecipientResult {
             code: 550,
             enhanced: "5.1.1".into(),
             text: "5.1.1 no such user".into(),
             ..Default::default()
         };
-        assert_eq!(reply(&said), "550 5.1.1 no such user");
-        let ours = v1::RecipientResult {
+        assert_eq!(format_reply(&remote_reply), "550 5.1.1 no such user");
+        let local_error = v1::RecipientResult {
             enhanced: "4.4.1".into(),
             text: "connection refused".into(),
             ..Default::default()
         };
-        assert_eq!(reply(&ours), "4.4.1 connection refused");
+        assert_eq!(format_reply(&local_error), "4.4.1 connection refused");
     }
 }

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, Notices};
+use crate::notice::{LeaseNotice, NoticeSender};
 use crate::outcome::journal::{Error, Journal, JournalStorage};
 use crate::route::Hop;
 
@@ -28,11 +28,11 @@ use crate::route::Hop;
 pub(crate) struct Outcomes {
     leased: Mutex<LeasedItems>,
     journal: Mutex<Journal>,
-    /// Notified when enough flow-control credit is free to return it.
-    pub(crate) credit: Notify,
+    /// Notified when enough flow-control credit has been freed to send it back to the queue.
+    pub(crate) credit_available: Notify,
     configured: Arc<LiveConfig>,
-    leaving: CancellationToken,
-    notices: Notices,
+    draining: CancellationToken,
+    notices: NoticeSender,
     settles: mpsc::UnboundedSender<v1::SettleRequest>,
 }
 
@@ -52,17 +52,17 @@ impl Outcomes {
     pub(crate) fn new(
         journal: Journal,
         configured: Arc<LiveConfig>,
-        leaving: CancellationToken,
-        notices: Notices,
+        draining: CancellationToken,
+        notices: NoticeSender,
         settles: mpsc::UnboundedSender<v1::SettleRequest>,
     ) -> Outcomes {
         let leased = LeasedItems::new(configured.config.fence_after.min(FENCE_TIMEOUT));
         Outcomes {
             leased: Mutex::new(leased),
             journal: Mutex::new(journal),
-            credit: Notify::new(),
+            credit_available: Notify::new(),
             configured,
-            leaving,
+            draining,
             notices,
             settles,
         }
@@ -73,9 +73,9 @@ impl Outcomes {
         self.leased.lock()
     }
 
-    /// Returns whether an item may be attempted. If not, it has been released.
+    /// Returns whether delivery of an item may be attempted. If not, releases its lease.
     pub(crate) fn admit(&self, item: ItemId) -> bool {
-        match outcomes::admit(&mut &*self, item, self.leaving.is_cancelled()) {
+        match outcomes::admit(&mut &*self, item, self.draining.is_cancelled()) {
             Admission::Admitted => true,
             Admission::Released(release) => {
                 self.submit(release);
@@ -92,9 +92,9 @@ impl Outcomes {
         hop: Option<&Hop>,
     ) {
         record_metrics(&results);
-        log::log(&work, &results, hop, self.configured.log_addresses());
+        log::log_results(&work, &results, hop, self.configured.log_addresses());
         let results = work.settle_request(0, 0, results);
-        self.submit(outcomes::finish(&mut &*self, work.item, results));
+        self.submit(outcomes::finish_attempt(&mut &*self, work.item, results));
     }
 
     /// Defers an item that was offered to no host.
@@ -125,7 +125,7 @@ impl Outcomes {
         };
         let result = |recipient: &u32| v1::RecipientResult {
             recipient: *recipient,
-            ..after_panic()
+            ..panic_result()
         };
         let deferral = v1::SettleRequest {
             shard: held.shard,
@@ -138,15 +138,15 @@ impl Outcomes {
         let stage = held.stage;
         drop(leased);
         self.submit(match stage {
-            Stage::Queued | Stage::Sending => outcomes::finish(&mut &*self, item, deferral),
-            Stage::PastDot => outcomes::end_in_doubt(&mut &*self, item),
+            Stage::Queued | Stage::Sending => outcomes::finish_attempt(&mut &*self, item, deferral),
+            Stage::PastDot => outcomes::finish_in_doubt_attempt(&mut &*self, item),
             Stage::Settling => None,
         });
     }
 
     /// Ends all attempts at shutdown, after connections are closed.
-    pub(crate) fn leave(&self) {
-        let last = outcomes::leave(&mut &*self);
+    pub(crate) fn finish_on_shutdown(&self) {
+        let last = outcomes::prepare_shutdown(&mut &*self);
         for request in last.releases.into_iter().chain(last.in_doubt) {
             record_metrics(&request.results);
             self.submit(Some(request));
@@ -172,28 +172,36 @@ impl Outcomes {
         let shard = asked.shard;
         match outcomes::handle_settle_response(&mut &*self, asked) {
             SettleFollowUp::Resettle(request) => return Some(*request),
-            SettleFollowUp::Over { first: true } => {
+            SettleFollowUp::Over {
+                was_recovered: true,
+            } => {
                 self.notices
                     .send(LeaseNotice::RecoveredResultSettled(shard));
             }
-            SettleFollowUp::Over { first: false } => {}
+            SettleFollowUp::Over {
+                was_recovered: false,
+            } => {}
         }
         None
     }
 
     /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
-    pub(crate) fn give_up(&self, item: ItemId, stop: StopReason) {
-        self.submit(outcomes::give_up(&mut &*self, item, stop));
+    pub(crate) fn abandon(&self, item: ItemId, stop: StopReason) {
+        self.submit(outcomes::abandon_attempt(&mut &*self, item, stop));
     }
 
     /// Releases a lease. No attempt is counted and the item is due immediately.
     pub(crate) fn release(&self, shard: u32, item: ItemId, token: u64, session: u64) {
-        self.submit(Some(outcomes::release(shard, item, (token, session))));
+        self.submit(Some(outcomes::release_request(
+            shard,
+            item,
+            (token, session),
+        )));
     }
 
     /// Removes an item from the journal.
     pub(crate) fn forget(&self, item: ItemId) {
-        outcomes::forget(&mut &*self, item);
+        outcomes::remove_from_journal(&mut &*self, item);
     }
 
     /// Queues a settle request, which is retried until the queue responds.
@@ -229,8 +237,8 @@ impl<M: JournalStorage> outcomes::Journal for Journal<M> {
     }
 }
 
-/// The result of an attempt that panicked.
-pub(crate) fn after_panic() -> v1::RecipientResult {
+/// Returns the deferral for a delivery attempt that panicked.
+pub(crate) fn panic_result() -> v1::RecipientResult {
     // RFC 3463 X.3.0: other mail system status.
     AttemptInfo::default().deferred("4.3.0", "internal error in the delivery node; see its log")
 }
@@ -277,7 +285,7 @@ mod tests {
             catalog: tokio::sync::watch::channel(None).1,
         });
         let (journal, _) = Journal::open(directory.path()).unwrap();
-        let notices = Notices(mpsc::unbounded_channel().0);
+        let notices = NoticeSender(mpsc::unbounded_channel().0);
         let (settles, mut settled) = mpsc::unbounded_channel();
         let node = Outcomes::new(journal, configured, Default::default(), notices, settles);
         let handout = v1::Handout {
@@ -294,10 +302,10 @@ mod tests {
             if is_past_dot {
                 let if_lost = v1::SettleRequest {
                     item: Some(item.to_wire()),
-                    results: vec![AttemptInfo::default().if_lost()],
+                    results: vec![AttemptInfo::default().result_if_crashed()],
                     ..Default::default()
                 };
-                outcomes::pass_dot(&mut &node, item, if_lost, now).unwrap();
+                outcomes::prepare_final_dot(&mut &node, item, if_lost, now).unwrap();
             }
             let step = async { panic!("a bug") };
             assert_eq!(node.catch_panic::<()>(item, step).await, None);

@@ -13,7 +13,8 @@ pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) ->
         .as_ref()
         .filter(|_| outcome.verdict != Verdict::Delivered);
     let Some(reply) = refusal else { return 0 };
-    // The rules specific to configured hosts all concern the setup.
+    // Treat the next hop as a configured host only for rejections of this relay's setup, since the
+    // rules specific to configured hosts cover only those.
     let hop = if outcome.scope == FailureScope::Setup {
         NextHop::Declared
     } else {
@@ -34,13 +35,13 @@ pub(crate) fn classify_remaining(
 ) -> Vec<v1::RecipientResult> {
     for result in &mut results {
         if result.reason == 0 && !result.suppressed && result.verdict() != v1::Verdict::Delivered {
-            result.reason = outside_transaction(result) as u32;
+            result.reason = classify_outside_transaction(result) as u32;
         }
     }
     results
 }
 
-fn outside_transaction(result: &v1::RecipientResult) -> Reason {
+fn classify_outside_transaction(result: &v1::RecipientResult) -> Reason {
     let enhanced = EnhancedCode::parse(&result.enhanced);
     if let Ok(code @ 1..) = u16::try_from(result.code) {
         let reply = Reply {

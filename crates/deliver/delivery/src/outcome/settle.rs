@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 
 use crate::outcome::Outcomes;
 
-/// Freed credit is returned immediately once it reaches this many items, and otherwise at the next
-/// tick.
+/// Number of settled items at which their flow-control credit is returned to the queue immediately,
+/// rather than at the next timer tick.
 const CREDIT_FLUSH_THRESHOLD: u32 = 64;
 
 /// Settles requests until the channel closes and all are answered. The queue client batches
@@ -49,7 +49,7 @@ async fn send_until_answered(
         let release = request.release;
         let next = outcomes.handle_settle_response(request);
         if !release && outcomes.leased().freed_items() >= CREDIT_FLUSH_THRESHOLD {
-            outcomes.credit.notify_one();
+            outcomes.credit_available.notify_one();
         }
         match next {
             Some(again) => request = again,

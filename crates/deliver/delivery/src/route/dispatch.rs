@@ -14,13 +14,13 @@ use proto::v1;
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::lifecycle::Lifecycle;
-use crate::limits::connections::Connections;
+use crate::limits::connections::ConnectionLimiter;
 use crate::limits::parking::Parking;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, Notices};
+use crate::notice::{LeaseNotice, NoticeSender};
 use crate::outcome::Outcomes;
 use crate::route;
-use crate::route::lookup::Lookup;
+use crate::route::lookup::SiteResolver;
 use crate::route::next_hop::{Enqueued, NextHopQueue};
 use crate::route::next_hops::NextHops;
 use crate::route::resolve::RouteKey;
@@ -30,16 +30,17 @@ use crate::route::site::SiteCache;
 pub(crate) struct Dispatcher {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
-    pub(crate) notices: Notices,
+    pub(crate) notices: NoticeSender,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) next_hops: Arc<NextHops>,
     pub(crate) sites: Arc<SiteCache>,
-    pub(crate) lookup: Arc<Lookup>,
+    pub(crate) lookup: Arc<SiteResolver>,
     pub(crate) parking: Arc<Parking>,
-    pub(crate) connections: Arc<Connections>,
+    pub(crate) connections: Arc<ConnectionLimiter>,
     /// Items waiting for an MX lookup, by domain.
-    pub(crate) looking_up: Mutex<HashMap<String, Vec<DeliveryItem>>>,
-    /// The queue's shards, between which a destination's window is divided.
+    pub(crate) pending_lookups: Mutex<HashMap<String, Vec<DeliveryItem>>>,
+    /// Number of queue shards. The items that this node requests for a destination are divided
+    /// among them.
     pub(crate) shards: AtomicU32,
 }
 
@@ -47,18 +48,19 @@ impl Dispatcher {
     /// Enqueues an item at the next hop for the route `via`.
     pub(crate) fn route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
         let domain = match &via {
-            RouteKey::Mx(domain) if route::literal(domain).is_none() => domain,
+            RouteKey::Mx(domain) if route::parse_address_literal(domain).is_none() => domain,
             _ => return self.enqueue_at(work, &self.next_hops.get(via)),
         };
         if let Some(site) = self.sites.fresh(domain, now()) {
             return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
         }
-        // The last lookup found no hosts. The domain's next connection attempt repeats it.
+        // If the domain's last MX lookup found no hosts, queue the item at the domain's own next
+        // hop. Its next connection attempt repeats the lookup.
         let own = self.next_hops.get_existing(&via);
         if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
             return self.enqueue_at(work, &next_hop);
         }
-        match self.looking_up.lock().entry(domain.clone()) {
+        match self.pending_lookups.lock().entry(domain.clone()) {
             Entry::Occupied(waiting) => return waiting.into_mut().push(work),
             Entry::Vacant(first) => first.insert(vec![work]),
         };
@@ -69,7 +71,7 @@ impl Dispatcher {
 
     async fn look_up(self: Arc<Self>, domain: String) {
         let next_hop = self.resolve_next_hop(&domain).await;
-        let waiting = self.looking_up.lock().remove(&domain);
+        let waiting = self.pending_lookups.lock().remove(&domain);
         self.reroute(waiting.unwrap_or_default(), &next_hop);
     }
 
@@ -81,12 +83,13 @@ impl Dispatcher {
             .run_until_cancelled(self.lookup.resolve_site(domain))
             .await;
         let Some(site) = found.flatten() else {
-            // The domain's own queue handles all other lookup results. It never connects.
+            // No MX hosts were found. Use the domain's own next-hop queue, which reports the lookup
+            // error and never connects.
             self.sites.mark_no_hosts(domain);
             return self.next_hops.get(RouteKey::Mx(domain.to_owned()));
         };
         let next_hop = self.next_hops.get(RouteKey::Site(Arc::new(site)));
-        if let RouteKey::Site(site) = &next_hop.via {
+        if let RouteKey::Site(site) = &next_hop.route {
             self.sites.remember(domain, site.clone(), now());
         }
         next_hop
@@ -144,8 +147,8 @@ impl Dispatcher {
         work: DeliveryItem,
         pause: &Pause,
     ) {
-        if !self.has_alternate_routes(&next_hop.via) {
-            return self.outcomes.give_up(work.item, StopReason::Fenced);
+        if !self.has_alternate_routes(&next_hop.route) {
+            return self.outcomes.abandon(work.item, StopReason::Fenced);
         }
         next_hop.track_unattempted(&work);
         // RFC 3463 X.4.1: no answer from host.
@@ -155,53 +158,56 @@ impl Dispatcher {
     /// Tells the queue that a destination is in backoff, unless some of its mail may take another
     /// route.
     pub(crate) fn report_backoff(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
-        if !self.has_alternate_routes(&next_hop.via) {
+        if !self.has_alternate_routes(&next_hop.route) {
             let destination = destination.to_owned();
             self.notices
                 .send(LeaseNotice::Busy(destination, pause.clone()));
         }
     }
 
-    /// Returns whether mail for one destination may take different routes, by sender or because
-    /// only some recipients are caught.
+    /// Returns whether mail for one destination may take different routes, because routes depend on
+    /// the sender or `delivery.catch` captures only some recipients.
     fn has_alternate_routes(&self, via: &RouteKey) -> bool {
-        self.configured.catches()
+        self.configured.is_catch_enabled()
             || (!matches!(via, RouteKey::Fixed(_)) && self.configured.routes_by_sender())
     }
 
-    /// Releases, parks and wakes items, and starts connections as limits allow. Runs several times
-    /// a second and when pauses change.
+    /// Returns paused or excess items to the queue, resumes paused lanes, and starts connections as
+    /// limits allow. Runs several times a second and whenever pauses change.
     pub(crate) fn maintain(&self, now: Instant) {
         if self.lifecycle.draining.is_cancelled() {
             // A closing connection may have requeued its item.
             self.release_waiting();
         }
-        // Next hops that are still starved set the flag again.
+        // Clear the flag. Next hops that still wait for the node's connection limit set it again
+        // below.
         self.connections.starved.store(false, Ordering::Relaxed);
-        let active = self.next_hops.active.sweep(now);
+        let active = self.next_hops.active.prune(now);
         let withdrawn = self.outcomes.leased().withdrawn();
         for next_hop in &active {
             if !withdrawn.is_empty() {
                 for work in next_hop.take_items(&withdrawn) {
-                    self.outcomes.give_up(work.item, StopReason::Fenced);
+                    self.outcomes.abandon(work.item, StopReason::Fenced);
                 }
             }
-            for surplus in next_hop.trim(now) {
+            for surplus in next_hop.take_excess_items(now) {
                 self.parking.park(next_hop, surplus);
             }
             (0..next_hop.wake_connections(now)).for_each(|_| self.connections.start(next_hop));
         }
         if self.connections.starved.load(Ordering::Relaxed) {
-            active.iter().for_each(|next_hop| next_hop.wake_unused());
+            active
+                .iter()
+                .for_each(|next_hop| next_hop.wake_idle_connections());
         }
         self.parking.wake_lanes(now);
     }
 
     /// Returns the items on this node that are waiting for a rate limit.
-    pub(crate) fn limited(&self, now: Instant) -> v1::LimitedItems {
+    pub(crate) fn rate_limited_items(&self, now: Instant) -> v1::LimitedItems {
         let mut all = BTreeMap::new();
         for next_hop in self.next_hops.active.all() {
-            next_hop.add_limited(&mut all, now);
+            next_hop.collect_rate_limited_items(&mut all, now);
         }
         let groups = all.into_iter().map(|(limit, items)| v1::LimitedGroup {
             limit,
@@ -216,7 +222,7 @@ impl Dispatcher {
     pub(crate) fn release_waiting(&self) {
         let next_hops = self.next_hops.all();
         for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {
-            self.outcomes.give_up(work.item, StopReason::Fenced);
+            self.outcomes.abandon(work.item, StopReason::Fenced);
         }
     }
 }

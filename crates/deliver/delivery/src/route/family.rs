@@ -46,15 +46,20 @@ mod tests {
             ips.collect()
         };
         let own = |ip: IpAddr| ip.to_string() == "2001:db8::99";
-        let left = |of: &[&str], ipv4_only| usable_addresses("mx.test", ips(of), ipv4_only, own);
+        let left = |addresses: &[&str], ipv4_only| {
+            usable_addresses("mx.test", ips(addresses), ipv4_only, own)
+        };
         let both = ["2001:db8::1", "192.0.2.1"];
         assert_eq!(left(&both, false), Ok(ips(&both)));
         assert_eq!(left(&both, true), Ok(ips(&["192.0.2.1"])));
         assert_eq!(left(&["2001:db8::99"], true), Ok(ips(&["2001:db8::99"])));
         assert_eq!(left(&[], true), Ok(Vec::new()));
-        let why = left(&["2001:db8::1"], true)
+        let error = left(&["2001:db8::1"], true)
             .expect_err("the mail waits")
             .to_string();
-        assert!(why.starts_with("mx.test has only IPv6 addresses"), "{why}");
+        assert!(
+            error.starts_with("mx.test has only IPv6 addresses"),
+            "{error}"
+        );
     }
 }

@@ -21,7 +21,8 @@ pub(crate) enum RefusedHop {
     NotLoopback(IpAddr),
 }
 
-/// A node with a test domain connects only to loopback, whatever its resources allow.
+/// Rejects non-loopback addresses if the node has a test domain (`postroad dev`), regardless of
+/// what its resources allow.
 fn check_loopback(test_domain: Option<&str>, ip: IpAddr) -> Result<(), RefusedHop> {
     if test_domain.is_some() && !ip.to_canonical().is_loopback() {
         return Err(RefusedHop::NotLoopback(ip));
@@ -29,8 +30,8 @@ fn check_loopback(test_domain: Option<&str>, ip: IpAddr) -> Result<(), RefusedHo
     Ok(())
 }
 
-/// Whether the hop may be connected to. Its address is checked, not its name, so a changed DNS
-/// answer cannot get around this.
+/// Checks that this node may connect to `hop`. The IP address is checked rather than the name, so a
+/// changed DNS response cannot bypass the check.
 pub(crate) fn check_address(
     catalog: &Catalog,
     hop: &Hop,
@@ -44,9 +45,10 @@ pub(crate) fn check_address(
     Ok(catalog.check_next_hop(ip)?)
 }
 
-/// The hop's `sender`, if the tenant declared it and it is in another tenant's domain.
+/// Returns the hop's fixed `sender` address if the tenant configured it and it belongs to another
+/// tenant's domain.
 ///
-/// Such a declaration is refused, but the other tenant's domain may have come later.
+/// Validation rejects such a config, but the other tenant's domain may have been added later.
 pub(crate) fn foreign_sender<'a>(catalog: &Catalog, hop: &'a Hop, tenant: &str) -> Option<&'a str> {
     let sender = hop.sender.as_deref()?;
     if pool_entries(catalog, hop).any(|host| host.sender == hop.sender) {

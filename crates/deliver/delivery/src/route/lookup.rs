@@ -1,5 +1,5 @@
-//! Resolves a domain to its site (MX hosts and TLS policy) before a next-hop queue is chosen. A
-//! lookup needs no connection or rate-limit slot.
+//! Resolves a domain to its MX hosts and TLS policy before a next-hop queue is chosen. Lookups do
+//! not count against connection or rate limits.
 
 use std::sync::Arc;
 
@@ -11,29 +11,29 @@ use crate::limits::Limits;
 use crate::live_config::LiveConfig;
 use crate::route::resolve;
 use crate::route::site::Site;
-use crate::route::sts::Policies;
+use crate::route::sts::StsPolicies;
 use crate::route::tls_requirements;
 
 /// Maximum concurrent lookups. Each uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 500;
 
 /// Resolves domains to their MX hosts and TLS requirements.
-pub(crate) struct Lookup {
+pub(crate) struct SiteResolver {
     configured: Arc<LiveConfig>,
     resolver: Resolver,
-    policies: Arc<Policies>,
+    policies: Arc<StsPolicies>,
     limits: Arc<Limits>,
     permits: Semaphore,
 }
 
-impl Lookup {
+impl SiteResolver {
     pub(crate) fn new(
         configured: Arc<LiveConfig>,
         resolver: Resolver,
-        policies: Arc<Policies>,
+        policies: Arc<StsPolicies>,
         limits: Arc<Limits>,
-    ) -> Lookup {
-        Lookup {
+    ) -> SiteResolver {
+        SiteResolver {
             configured,
             resolver,
             policies,
@@ -46,7 +46,7 @@ impl Lookup {
     pub(crate) async fn resolve_site(&self, domain: &str) -> Option<Site> {
         let settings = self.configured.settings();
         let permit = self.permits.acquire().await;
-        let (answer, is_secure) = resolve::mx(&self.resolver, domain, settings.dane).await;
+        let (answer, is_secure) = resolve::lookup_mx(&self.resolver, domain, settings.dane).await;
         let hosts = match answer {
             MxAnswer::Hosts(hosts) => hosts,
             // The implicit MX (RFC 5321 section 5.1).
@@ -59,7 +59,7 @@ impl Lookup {
         let mut site = Site::new(hosts, &self.limits.rules().pacing);
         let port = self.configured.config.smtp_port;
         let published = match is_secure {
-            true => tls_requirements::published(&self.resolver, domain, &site.hosts, port).await,
+            true => tls_requirements::lookup_tlsa(&self.resolver, domain, &site.hosts, port).await,
             false => Vec::new(),
         };
         // Policy fetches have their own permits, so that a slow policy host does not block MX
@@ -71,7 +71,8 @@ impl Lookup {
         };
         let policy =
             policy.map(|policy| tls_requirements::apply_sts_exceptions(policy, domain, &settings));
-        site.demands = tls_requirements::decide(&site.hosts, published, policy.as_deref());
+        site.tls_requirements =
+            tls_requirements::requirements_for_hosts(&site.hosts, published, policy.as_deref());
         Some(site)
     }
 }

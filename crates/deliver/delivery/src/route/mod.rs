@@ -22,15 +22,15 @@ use tls_policy::TlsRequirement;
 
 use crate::limits::quota::Quota;
 
-/// Maximum addresses tried per connection, across all hosts. RFC 5321 section 5.1 asks for "at
-/// least two". Few enough that unresponsive hosts are given up within minutes.
+/// Maximum addresses tried per connection attempt, across all hosts. RFC 5321 section 5.1 asks for
+/// "at least two". Few enough that unresponsive hosts are given up within minutes.
 const ADDRESSES_MAX: usize = 8;
-/// Minimum addresses allotted to each host when hosts compete for room: one per address family.
+/// Minimum addresses kept per host when a route cannot hold all addresses: one per address family.
 const ADDRESSES_PER_HOST_MIN: usize = 2;
 const _: () = assert!(ADDRESSES_PER_HOST_MIN <= ADDRESSES_MAX);
 
 /// Placeholder for the domain in errors about hosts that several domains share; see
-/// [`NoRoute::for_domain`]. It cannot occur in a real name.
+/// [`RouteError::for_domain`]. It cannot occur in a real name.
 pub(crate) const ANY_DOMAIN: &str = "\0";
 
 /// RFC 3463 X.4.6: routing loop detected.
@@ -48,7 +48,7 @@ pub(crate) struct Hop {
     /// The name of a CA bundle that is trusted for this host only.
     pub(crate) ca: Option<Arc<str>>,
     /// The recipient domain's MTA-STS or DANE requirement. Configured hosts have none.
-    pub(crate) demand: TlsRequirement,
+    pub(crate) tls_requirement: TlsRequirement,
     /// Whether the host speaks LMTP (RFC 2033).
     pub(crate) lmtp: bool,
     /// Whether the host relays mail onward, unlike an MX or a target of the recipient's domain.
@@ -76,7 +76,7 @@ impl Hop {
             address,
             tls,
             ca: None,
-            demand: TlsRequirement::Nothing,
+            tls_requirement: TlsRequirement::Nothing,
             lmtp: false,
             smart_host: false,
             login: None,
@@ -90,7 +90,7 @@ impl Hop {
 
     /// Applies the domain's TLS requirement to an MX host.
     pub(crate) fn demand(&mut self, demand: &TlsRequirement) {
-        self.demand = demand.clone();
+        self.tls_requirement = demand.clone();
         self.tls = match demand {
             TlsRequirement::Nothing | TlsRequirement::Testing { .. } => TlsPolicy::Opportunistic,
             TlsRequirement::Encryption => TlsPolicy::Encrypted,
@@ -115,7 +115,7 @@ impl Hop {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// The hops in order of preference.
-    pub(crate) hops: Vec<Hop>,
+    pub(crate) build_route: Vec<Hop>,
     /// Whether every eligible host is included. Only then is a permanent rejection by all hops
     /// final; otherwise a skipped host might still accept the mail.
     pub(crate) is_complete: bool,
@@ -124,25 +124,25 @@ pub(crate) struct Route {
 impl Route {
     /// Builds a route of at most [`ADDRESSES_MAX`] hops. Includes as many hosts as fit, so that one
     /// host's many addresses do not crowd out the others.
-    pub(crate) fn from_hosts(mut hosts: Vec<Vec<Hop>>) -> Route {
-        hosts.retain(|host| !host.is_empty());
-        let each = (ADDRESSES_MAX / hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
-        let (mut hops, mut whole) = (Vec::new(), true);
-        for host in hosts {
-            let room = ADDRESSES_MAX - hops.len();
-            whole &= room > 0;
-            hops.extend(host.into_iter().take(each.min(room)));
+    pub(crate) fn from_hosts(mut eligible_hosts: Vec<Vec<Hop>>) -> Route {
+        eligible_hosts.retain(|host| !host.is_empty());
+        let each = (ADDRESSES_MAX / eligible_hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
+        let (mut build_route, mut is_complete) = (Vec::new(), true);
+        for host in eligible_hosts {
+            let room = ADDRESSES_MAX - build_route.len();
+            is_complete &= room > 0;
+            build_route.extend(host.into_iter().take(each.min(room)));
         }
         Route {
-            hops,
-            is_complete: whole,
+            build_route,
+            is_complete,
         }
     }
 }
 
 /// A routing failure, in the form of a recipient result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NoRoute {
+pub(crate) struct RouteError {
     /// Whether the mail bounces instead of being deferred.
     pub(crate) permanent: bool,
     /// Enhanced status code (RFC 3463).
@@ -151,18 +151,18 @@ pub(crate) struct NoRoute {
     pub(crate) text: String,
 }
 
-impl NoRoute {
-    fn permanent(enhanced: &'static str, text: String) -> NoRoute {
-        NoRoute {
+impl RouteError {
+    fn permanent(enhanced: &'static str, text: String) -> RouteError {
+        RouteError {
             permanent: true,
             enhanced,
             text,
         }
     }
 
-    pub(crate) fn temporary(text: String) -> NoRoute {
+    pub(crate) fn temporary(text: String) -> RouteError {
         // RFC 3463 X.4.3: directory server failure, for which the DNS is the example.
-        NoRoute {
+        RouteError {
             permanent: false,
             enhanced: "4.4.3",
             text,
@@ -170,17 +170,17 @@ impl NoRoute {
     }
 
     /// Builds the error for a domain whose TLS policy excludes all hosts.
-    pub(crate) fn forbidden(text: String) -> NoRoute {
+    pub(crate) fn tls_policy_excludes_all(text: String) -> RouteError {
         // RFC 3463 X.7.5: cryptographic failure.
-        NoRoute {
+        RouteError {
             enhanced: "4.7.5",
-            ..NoRoute::temporary(text)
+            ..RouteError::temporary(text)
         }
     }
 
     /// Returns a copy with the domain placeholder replaced by `domain`.
-    pub(crate) fn for_domain(&self, domain: &str) -> NoRoute {
-        NoRoute {
+    pub(crate) fn for_domain(&self, domain: &str) -> RouteError {
+        RouteError {
             text: self.text.replace(ANY_DOMAIN, domain),
             ..*self
         }
@@ -192,39 +192,39 @@ impl NoRoute {
     }
 
     /// Builds the error for a formerly configured domain whose MX still points to this relay.
-    pub(crate) fn undeclared(domain: &str) -> NoRoute {
+    pub(crate) fn undeclared(domain: &str) -> RouteError {
         let text = format!(
             "the MX of {domain} leads back to this relay, and no target is declared for it; declare the domain with its mail \
              server as a target, or let its MX name that server"
         );
-        NoRoute {
+        RouteError {
             enhanced: "4.4.6",
-            ..NoRoute::temporary(text)
+            ..RouteError::temporary(text)
         }
     }
 
     /// Builds the error for a domain whose hosts currently have no address.
-    fn unreachable_now(text: String) -> NoRoute {
+    fn unreachable_now(text: String) -> RouteError {
         // RFC 3463 X.4.4: unable to route.
-        NoRoute {
+        RouteError {
             enhanced: "4.4.4",
-            ..NoRoute::temporary(text)
+            ..RouteError::temporary(text)
         }
     }
 }
 
-/// The hosts of a domain that may take its mail.
+/// The MX hosts that may receive a domain's mail from this relay.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Hosts {
+pub(crate) struct EligibleHosts {
     /// The hosts in order of preference.
-    pub(crate) hosts: Vec<MxHost>,
+    pub(crate) eligible_hosts: Vec<MxHost>,
     /// Whether this relay is listed by name as a backup MX for these hosts.
-    pub(crate) backup: bool,
+    pub(crate) is_backup_mx: bool,
 }
 
 /// The address in an address literal such as `[192.0.2.1]` or `[IPv6:2001:db8::1]` (RFC 5321
 /// section 4.1.3); `None` when the destination is a domain or another kind of literal.
-pub(crate) fn literal(destination: &str) -> Option<IpAddr> {
+pub(crate) fn parse_address_literal(destination: &str) -> Option<IpAddr> {
     let inner = destination.strip_prefix('[')?.strip_suffix(']')?;
     match inner.get(..5) {
         Some(tag) if tag.eq_ignore_ascii_case("ipv6:") => inner[5..].parse().ok().map(IpAddr::V6),
@@ -240,12 +240,12 @@ pub(crate) fn parse_mx_address(host: &str) -> Option<IpAddr> {
 }
 
 /// Builds the single-hop route to an address literal.
-pub(crate) fn to_literal(
+pub(crate) fn route_to_literal(
     destination: &str,
     ip: IpAddr,
     port: u16,
     is_own: impl Fn(IpAddr) -> bool,
-) -> Result<Route, NoRoute> {
+) -> Result<Route, RouteError> {
     if is_own(ip) {
         return Err(loop_error(destination));
     }
@@ -260,49 +260,53 @@ pub(crate) fn hosts(
     answer: MxAnswer,
     own: &[String],
     random: &mut impl rand::Rng,
-) -> Result<Hosts, NoRoute> {
+) -> Result<EligibleHosts, RouteError> {
     match answer {
-        MxAnswer::Hosts(mut hosts) => {
-            dns::order_by_preference(&mut hosts, random);
-            let own_at = hosts
+        MxAnswer::Hosts(mut eligible_hosts) => {
+            dns::order_by_preference(&mut eligible_hosts, random);
+            let own_preference = eligible_hosts
                 .iter()
                 .find(|host| own.contains(&host.host))
                 .map(|host| host.preference);
-            let hosts = preferred_hosts(hosts, own_at);
-            let backup = own_at.is_some();
-            if hosts.is_empty() {
+            let eligible_hosts = preferred_hosts(eligible_hosts, own_preference);
+            let backup = own_preference.is_some();
+            if eligible_hosts.is_empty() {
                 Err(loop_error(domain))
             } else {
-                Ok(Hosts { hosts, backup })
+                Ok(EligibleHosts {
+                    eligible_hosts,
+                    is_backup_mx: backup,
+                })
             }
         }
         // RFC 7505 section 4. Its reply code 556 is not used, because no SMTP server replied.
-        MxAnswer::Null => Err(NoRoute::permanent(
+        MxAnswer::Null => Err(RouteError::permanent(
             "5.1.10",
             format!("{domain} accepts no mail (null MX)"),
         )),
         MxAnswer::NoMx if own.iter().any(|name| name == domain) => Err(loop_error(domain)),
         MxAnswer::NoMx => {
             let host = domain.to_string();
-            Ok(Hosts {
-                hosts: vec![MxHost {
+            Ok(EligibleHosts {
+                eligible_hosts: vec![MxHost {
                     preference: 0,
                     host,
                 }],
-                backup: false,
+                is_backup_mx: false,
             })
         }
         // RFC 3463 X.1.2: bad destination system address.
-        MxAnswer::NoDomain => Err(NoRoute::permanent(
+        MxAnswer::NoDomain => Err(RouteError::permanent(
             "5.1.2",
             format!("the domain {domain} does not exist"),
         )),
-        MxAnswer::TempFail(reason) => Err(NoRoute::temporary(reason)),
+        MxAnswer::TempFail(reason) => Err(RouteError::temporary(reason)),
     }
 }
 
-/// Builds a route from hosts and their addresses, preserving the host order. For `backup`, see
-/// [`Hosts`]. `truncated` means that further, less preferred hosts were not looked up.
+/// Builds a route from MX hosts and their addresses, preserving the host order. `backup` means that
+/// this relay is a backup MX for the hosts (see [`EligibleHosts`]). `truncated` means that further,
+/// less preferred hosts were not looked up.
 pub(crate) fn hops(
     domain: &str,
     found: Vec<(MxHost, AddressAnswer)>,
@@ -310,68 +314,68 @@ pub(crate) fn hops(
     backup: bool,
     truncated: bool,
     is_own: impl Fn(IpAddr) -> bool,
-) -> Result<Route, NoRoute> {
-    let own_at = found.iter().find_map(|(host, answer)| match answer {
+) -> Result<Route, RouteError> {
+    let own_preference = found.iter().find_map(|(host, answer)| match answer {
         AddressAnswer::Found(ips) if ips.iter().any(|ip| is_own(*ip)) => Some(host.preference),
         _ => None,
     });
-    let better = |(host, _): &(MxHost, _)| own_at.is_none_or(|own| host.preference < own);
-    let is_best = !backup && own_at.is_some() && !found.iter().any(better);
+    let better = |(host, _): &(MxHost, _)| own_preference.is_none_or(|own| host.preference < own);
+    let is_best = !backup && own_preference.is_some() && !found.iter().any(better);
     // Hosts less preferred than this relay are irrelevant.
-    let truncated = truncated && own_at.is_none();
+    let truncated = truncated && own_preference.is_none();
     let mut lookup_failed = None;
-    let mut hosts = Vec::new();
+    let mut eligible_hosts = Vec::new();
     for (host, answer) in found {
-        if own_at.is_some_and(|own| host.preference >= own) {
+        if own_preference.is_some_and(|own| host.preference >= own) {
             continue;
         }
         match answer {
             AddressAnswer::Found(ips) => {
                 let found = |ip| Hop::with_defaults(host.host.clone(), (ip, port).into());
-                hosts.push(ips.into_iter().map(found).collect());
+                eligible_hosts.push(ips.into_iter().map(found).collect());
             }
             AddressAnswer::TempFail(reason) => lookup_failed = Some(reason),
             AddressAnswer::NoAddress | AddressAnswer::NoDomain => {}
         }
     }
-    let route = Route::from_hosts(hosts);
-    if !route.hops.is_empty() {
-        let whole = route.is_complete && !truncated && lookup_failed.is_none();
+    let route = Route::from_hosts(eligible_hosts);
+    if !route.build_route.is_empty() {
+        let is_complete = route.is_complete && !truncated && lookup_failed.is_none();
         return Ok(Route {
-            is_complete: whole,
+            is_complete,
             ..route
         });
     }
     Err(match lookup_failed {
-        Some(reason) => NoRoute::temporary(reason),
+        Some(reason) => RouteError::temporary(reason),
         None if is_best => loop_error(domain),
         // A backup MX keeps the mail until the preferred hosts are back, including their DNS
         // records.
-        None if backup || own_at.is_some() => NoRoute::unreachable_now(format!(
+        None if backup || own_preference.is_some() => RouteError::unreachable_now(format!(
             "no mail host of {domain} that is better than this relay has an address now"
         )),
-        None if truncated => NoRoute::unreachable_now(format!(
+        None if truncated => RouteError::unreachable_now(format!(
             "the first mail hosts of {domain} have no address, and it has too many to look at all"
         )),
         // RFC 3463 X.4.4: unable to route.
-        None => NoRoute::permanent("5.4.4", format!("no mail host of {domain} has an address")),
+        None => RouteError::permanent("5.4.4", format!("no mail host of {domain} has an address")),
     })
 }
 
 /// Keeps only hosts preferred over this relay: "all MX records with a preference value equal to or
 /// greater than ours MUST be discarded" (RFC 5321 section 5.1).
-fn preferred_hosts(mut hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
+fn preferred_hosts(mut eligible_hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
     if let Some(own) = own {
-        hosts.retain(|host| host.preference < own);
+        eligible_hosts.retain(|host| host.preference < own);
     }
-    hosts
+    eligible_hosts
 }
 
-fn loop_error(domain: &str) -> NoRoute {
+fn loop_error(domain: &str) -> RouteError {
     let text = format!(
         "mail for {domain} loops back to this relay: it is the domain's best MX and has no route for it"
     );
-    NoRoute::permanent(LOOP_STATUS, text)
+    RouteError::permanent(LOOP_STATUS, text)
 }
 
 #[cfg(test)]

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use crate::clock::now;
 use crate::limits::Limits;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, Notices};
+use crate::notice::{LeaseNotice, NoticeSender};
 use crate::route::next_hop::{ActiveNextHops, NextHopQueue};
 use crate::route::resolve::RouteKey;
 
-/// Deferred items retried as probes after their cause has changed. One would do, but it may have
-/// been removed from the queue.
-const PROBES: usize = 5;
+/// Number of deferred items retried as probes when the cause of their deferral may be gone. One
+/// would do, but it may have been removed from the queue.
+const PROBE_ITEMS: usize = 5;
 
 /// All next-hop queues of a node, by route.
 pub(crate) struct NextHops {
@@ -24,14 +24,14 @@ pub(crate) struct NextHops {
     by_route: Mutex<HashMap<RouteKey, Arc<NextHopQueue>>>,
     configured: Arc<LiveConfig>,
     limits: Arc<Limits>,
-    notices: Notices,
+    notices: NoticeSender,
 }
 
 impl NextHops {
     pub(crate) fn new(
         configured: Arc<LiveConfig>,
         limits: Arc<Limits>,
-        notices: Notices,
+        notices: NoticeSender,
     ) -> NextHops {
         NextHops {
             active: Arc::default(),
@@ -84,21 +84,22 @@ impl NextHops {
             for destination in next_hop.reset_backoff() {
                 self.notices.end_backoff(&destination);
             }
-            self.notices.retry(next_hop.take_unattempted(PROBES));
+            self.notices.retry(next_hop.take_unattempted(PROBE_ITEMS));
         }
     }
 
     /// Retries deferred smart host mail if a manual pause has ended. `before` is the previous
     /// number of pauses.
     pub(crate) fn retry_after_unpause(&self, before: usize) {
-        if self.limits.rules().pauses() < before {
+        if self.limits.rules().manual_pause_count() < before {
             for next_hop in self.matching(|via| !via.smart_hosts().is_empty()) {
-                self.notices.retry(next_hop.take_unattempted(PROBES));
+                self.notices.retry(next_hop.take_unattempted(PROBE_ITEMS));
             }
         }
     }
 
-    /// Evicts next hops and destinations unused since `since`, along with their learned windows.
+    /// Evicts next hops and destinations unused since `since`, along with their learned connection
+    /// and lease limits.
     pub(crate) fn forget_unused(&self, since: Instant) {
         let mut destinations = Vec::new();
         self.by_route.lock().retain(|_, next_hop| {

@@ -14,7 +14,7 @@ use crate::limits::quota::Quota;
 use crate::route::family;
 use crate::route::site::Site;
 use crate::route::tls_requirements;
-use crate::route::{self, Hop, NoRoute, Route};
+use crate::route::{self, Hop, Route, RouteError};
 
 /// Maximum MX hosts looked up per domain. A zone may list hundreds, but a few without an address
 /// must not hide a good one.
@@ -23,12 +23,12 @@ const HOSTS_MAX: usize = 32;
 /// How a next hop is reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RouteKey {
-    /// By the DNS records of this domain, or to this address literal. If the domain has hosts, its
-    /// mail moves to their site.
+    /// Route by the DNS records of this domain, or to this address literal. Once MX hosts are
+    /// found, the mail moves to a `Site` route.
     Mx(String),
-    /// These MX hosts.
+    /// Route to a resolved set of MX hosts, which several domains may share.
     Site(Arc<Site>),
-    /// These servers, in this order.
+    /// Route to these configured servers, in order.
     Fixed(Vec<Target>),
     /// The first of these smart hosts that accepts the mail.
     SmartHosts(Vec<SmartHost>),
@@ -40,7 +40,7 @@ impl RouteKey {
         matches!(self, RouteKey::Mx(_) | RouteKey::Site(_))
     }
 
-    /// The known provider that runs its hosts.
+    /// Returns the name of the known mailbox provider that runs the route's hosts, if any.
     pub(crate) fn provider(&self) -> Option<&str> {
         match self {
             RouteKey::Site(site) => site.provider.as_deref(),
@@ -55,8 +55,8 @@ impl RouteKey {
         }
     }
 
-    /// Returns whether one host's reply speaks for all. Configured hosts are independent fallbacks
-    /// instead.
+    /// Returns whether all hosts belong to one receiver, so that one host's reply applies to all.
+    /// Multiple configured hosts are independent fallbacks instead.
     pub(crate) fn is_one_receiver(&self) -> bool {
         match self {
             RouteKey::Mx(_) | RouteKey::Site(_) => true,
@@ -90,7 +90,7 @@ impl RouteKey {
     }
 }
 
-/// For logs.
+/// Formats the route as a list of host names, for logs.
 impl fmt::Display for RouteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.hosts().join(", "))
@@ -127,14 +127,14 @@ fn is_local(ip: IpAddr) -> bool {
 /// The result of resolving a next hop.
 pub(crate) enum Resolution {
     Route(Route),
-    /// The domain has MX hosts, so its mail belongs to a site.
+    /// This domain has MX hosts, so its mail must be moved to the next-hop queue for those hosts.
     Site(String),
 }
 
 /// Looks up a domain's MX records and whether they are DNSSEC-signed. All routing must use this
 /// function: validated and plain lookups are cached separately, and differing responses would make
 /// mail loop between queues.
-pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnswer, bool) {
+pub(crate) async fn lookup_mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnswer, bool) {
     match dane {
         Dane::Disabled => (resolver.mx(domain).await, false),
         Dane::TrustResolver => {
@@ -146,25 +146,25 @@ pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnsw
 
 /// Resolves a route to its hops, in order of preference. Error texts may contain
 /// [`route::ANY_DOMAIN`].
-pub(crate) async fn hops(
+pub(crate) async fn resolve_hops(
     via: &RouteKey,
     resolver: &Resolver,
     own: &OwnIdentity,
     port: u16,
     ipv4_only: bool,
     dane: Dane,
-) -> Result<Resolution, NoRoute> {
+) -> Result<Resolution, RouteError> {
     let usable = |host: &str, ips| {
         family::usable_addresses(host, ips, ipv4_only, |ip| own.matches(ip, port))
     };
     let route = match via {
-        RouteKey::Mx(destination) => match route::literal(destination) {
+        RouteKey::Mx(destination) => match route::parse_address_literal(destination) {
             Some(ip) => {
                 usable(destination, vec![ip])
-                    .map_err(|error| NoRoute::temporary(error.to_string()))?;
-                route::to_literal(destination, ip, port, |ip| own.matches(ip, port))
+                    .map_err(|error| RouteError::temporary(error.to_string()))?;
+                route::route_to_literal(destination, ip, port, |ip| own.matches(ip, port))
             }
-            None => match mx(resolver, destination, dane).await.0 {
+            None => match lookup_mx(resolver, destination, dane).await.0 {
                 MxAnswer::Hosts(_) | MxAnswer::NoMx => {
                     return Ok(Resolution::Site(destination.clone()));
                 }
@@ -189,13 +189,15 @@ async fn resolve_mx_hosts(
     own: &OwnIdentity,
     port: u16,
     usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, family::Ipv6OnlyHost>,
-) -> Result<Route, NoRoute> {
+) -> Result<Route, RouteError> {
     let (domain, answer) = (route::ANY_DOMAIN, MxAnswer::Hosts(site.hosts.clone()));
-    let route::Hosts { mut hosts, backup } =
-        route::hosts(domain, answer, &own.names, &mut rand::rng())?;
-    let cut = hosts.len() > HOSTS_MAX;
+    let route::EligibleHosts {
+        eligible_hosts: mut hosts,
+        is_backup_mx: backup,
+    } = route::hosts(domain, answer, &own.names, &mut rand::rng())?;
+    let truncated = hosts.len() > HOSTS_MAX;
     hosts.truncate(HOSTS_MAX);
-    let ask = |host: MxHost| async {
+    let lookup = |host: MxHost| async {
         let answer = match route::parse_mx_address(&host.host) {
             Some(ip) => AddressAnswer::Found(vec![ip]),
             None => resolver.addresses(&host.host).await,
@@ -211,19 +213,19 @@ async fn resolve_mx_hosts(
     };
     let mut found: Vec<(MxHost, AddressAnswer)> = hosts
         .into_iter()
-        .map(ask)
+        .map(lookup)
         .collect::<FuturesOrdered<_>>()
         .collect()
         .await;
     let is_own = |ip| own.matches(ip, port);
-    let excluded = exclude(site, &mut found, is_own);
-    let route = route::hops(domain, found, port, backup, cut, is_own);
+    let excluded = exclude_by_tls_policy(site, &mut found, is_own);
+    let route = route::hops(domain, found, port, backup, truncated, is_own);
     let mut route = route.map_err(|no| match excluded.contains(&no.text) {
-        true => NoRoute::forbidden(no.text),
+        true => RouteError::tls_policy_excludes_all(no.text),
         false => no,
     })?;
-    for hop in &mut route.hops {
-        hop.demand(site.demand(&hop.host));
+    for hop in &mut route.build_route {
+        hop.demand(site.tls_requirement(&hop.host));
     }
     Ok(route)
 }
@@ -231,14 +233,14 @@ async fn resolve_mx_hosts(
 /// Marks hosts excluded by the site's TLS policy as unreachable (RFC 8461 section 8.4) and returns
 /// the reasons. This relay's own address is kept to determine which hosts are preferred over it,
 /// and is never connected to.
-fn exclude(
+fn exclude_by_tls_policy(
     site: &Site,
     found: &mut [(MxHost, AddressAnswer)],
     is_own: impl Fn(IpAddr) -> bool,
 ) -> Vec<String> {
     let mut reasons = Vec::new();
     for (mx, answer) in found {
-        let demand = site.demand(&mx.host);
+        let demand = site.tls_requirement(&mx.host);
         let is_ours =
             matches!(answer, AddressAnswer::Found(ips) if ips.iter().any(|ip| is_own(*ip)));
         if let Some(reason) =
@@ -273,8 +275,8 @@ async fn resolve_configured(
     smart_host: bool,
     resolver: &Resolver,
     usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, family::Ipv6OnlyHost>,
-) -> Result<Route, NoRoute> {
-    let ask = |server: &SmartHost| {
+) -> Result<Route, RouteError> {
+    let lookup = |server: &SmartHost| {
         let host = server.target.host.clone();
         async move {
             match &host {
@@ -283,8 +285,8 @@ async fn resolve_configured(
             }
         }
     };
-    let asked = servers.iter().map(ask).collect::<FuturesOrdered<_>>();
-    let found: Vec<_> = asked.collect().await;
+    let lookups = servers.iter().map(lookup).collect::<FuturesOrdered<_>>();
+    let found: Vec<_> = lookups.collect().await;
     let mut hosts: Vec<Vec<Hop>> = Vec::new();
     let mut reason = String::from("no server is declared");
     for (server, found) in servers.iter().zip(found) {
@@ -297,7 +299,7 @@ async fn resolve_configured(
             address: SocketAddr::new(ip, target.port),
             tls: target.tls,
             ca: target.ca.clone(),
-            demand: TlsRequirement::Nothing,
+            tls_requirement: TlsRequirement::Nothing,
             lmtp: target.lmtp,
             smart_host,
             login: server.login.clone(),
@@ -323,8 +325,8 @@ async fn resolve_configured(
     let all_found = hosts.iter().all(|host| !host.is_empty());
     let route = Route::from_hosts(hosts);
     // RFC 3463 X.4.3: directory server failure.
-    if route.hops.is_empty() {
-        Err(NoRoute {
+    if route.build_route.is_empty() {
+        Err(RouteError {
             permanent: false,
             enhanced: "4.4.3",
             text: reason,
@@ -357,10 +359,10 @@ mod tests {
         assert!(!is(&everywhere, "192.0.2.1", 25), "another machine");
         let one = listening("127.0.0.1:25");
         assert!(is(&one, "127.0.0.1", 25) && !is(&one, "127.0.0.2", 25));
-        let told = OwnIdentity {
+        let with_address = OwnIdentity {
             addresses: vec!["192.0.2.1".parse().expect("an address")],
             ..OwnIdentity::default()
         };
-        assert!(is(&told, "192.0.2.1", 25));
+        assert!(is(&with_address, "192.0.2.1", 25));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn is_trusted(work: &DeliveryItem) -> bool {
 /// # Errors
 /// The body is currently unreadable. The return path is not used then, because it may select
 /// another account.
-pub(crate) async fn domain(
+pub(crate) async fn sending_domain(
     queue: &QueueClient,
     work: &DeliveryItem,
 ) -> Result<Option<String>, BodyError> {

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use resource::pacing::Pacing;
 use tls_policy::TlsRequirement;
 
-/// How long a destination's site is used without consulting the resolver, which has the real cache.
+/// How long a destination's MX hosts are reused without asking the DNS resolver, which has its own
+/// TTL-based cache.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Maximum destinations cached, at about 100 bytes each. Further ones are looked up every time.
 const DESTINATIONS_MAX: usize = 500_000;
@@ -21,23 +22,26 @@ const DESTINATIONS_MAX: usize = 500_000;
 pub(crate) struct Site {
     /// The hosts, sorted by preference and name. Never empty.
     pub(crate) hosts: Vec<MxHost>,
-    /// The known provider that runs them.
+    /// The known mailbox provider that runs all of the hosts, if any.
     pub(crate) provider: Option<Arc<str>>,
     /// One TLS requirement per host, or empty for domains without a TLS policy.
-    pub(crate) demands: Vec<TlsRequirement>,
+    pub(crate) tls_requirements: Vec<TlsRequirement>,
 }
 
 impl Hash for Site {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.hosts.iter().for_each(|mx| mx.host.hash(state));
-        self.demands.iter().for_each(|demand| demand.hash(state));
+        self.tls_requirements
+            .iter()
+            .for_each(|demand| demand.hash(state));
     }
 }
 
 impl Site {
-    /// Creates a site. It belongs to a provider only if all hosts do. Otherwise anyone could list
-    /// their own host next to Gmail's, speak for Gmail and occupy its connection slots. Records
-    /// under `.invalid`, used by Microsoft for domain verification, are ignored for this.
+    /// Creates a site (a set of MX hosts). It belongs to a known provider only if all hosts do.
+    /// Otherwise anyone could list their own host next to Gmail's, trigger Gmail's throttling and
+    /// use up its connection limit. Records under `.invalid`, which Microsoft uses for domain
+    /// verification, are ignored for this check.
     pub(crate) fn new(mut hosts: Vec<MxHost>, pacing: &Pacing) -> Site {
         hosts.sort_by(|a, b| (a.preference, &a.host).cmp(&(b.preference, &b.host)));
         // Normalize preferences to ranks, so that domains with different numbers share the site.
@@ -46,19 +50,19 @@ impl Site {
             group.iter_mut().for_each(|mx| mx.preference = rank);
         }
         let real = hosts.iter().filter(|mx| !mx.host.ends_with(".invalid"));
-        let mut names = real.map(|mx| pacing.provider_of(&mx.host).map(|one| &one.name));
+        let mut names = real.map(|mx| pacing.provider_for_host(&mx.host).map(|one| &one.name));
         let first = names.next().flatten();
         let provider = first.filter(|_| names.all(|name| name == first)).cloned();
         Site {
             hosts,
             provider,
-            demands: Vec::new(),
+            tls_requirements: Vec::new(),
         }
     }
 
     /// Returns the TLS requirement for one of the site's hosts.
-    pub(crate) fn demand(&self, host: &str) -> &TlsRequirement {
-        let mut each = self.hosts.iter().zip(&self.demands);
+    pub(crate) fn tls_requirement(&self, host: &str) -> &TlsRequirement {
+        let mut each = self.hosts.iter().zip(&self.tls_requirements);
         let found = each.find(|(mx, _)| mx.host == host);
         found.map_or(&TlsRequirement::Nothing, |(_, demand)| demand)
     }
@@ -67,15 +71,15 @@ impl Site {
 #[derive(Debug)]
 struct CachedSite {
     site: Arc<Site>,
-    at: Instant,
+    resolved_at: Instant,
     /// False after a failed attempt or a manual retry, which forces a new lookup.
-    is_trusted: bool,
+    is_valid: bool,
     /// Whether the last lookup found no host. Mail routed earlier must still meet the site's TLS
     /// requirements.
-    is_gone: bool,
+    has_no_hosts: bool,
 }
 
-/// Cache of the sites of recently used destinations.
+/// Caches the MX hosts and TLS requirements of recently used destinations.
 #[derive(Debug, Default)]
 pub(crate) struct SiteCache(Mutex<HashMap<Arc<str>, CachedSite>>);
 
@@ -84,14 +88,14 @@ impl SiteCache {
     pub(crate) fn fresh(&self, destination: &str, now: Instant) -> Option<Arc<Site>> {
         let all = self.0.lock();
         let found = all.get(destination)?;
-        (found.is_trusted && now < found.at + CACHE_TTL).then(|| found.site.clone())
+        (found.is_valid && now < found.resolved_at + CACHE_TTL).then(|| found.site.clone())
     }
 
     /// Forces a new lookup for a destination and returns its cached site.
     pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<Site>> {
         let mut all = self.0.lock();
         let found = all.get_mut(destination)?;
-        found.is_trusted = false;
+        found.is_valid = false;
         Some(found.site.clone())
     }
 
@@ -100,9 +104,9 @@ impl SiteCache {
         if all.len() < DESTINATIONS_MAX || all.contains_key(destination) {
             let found = CachedSite {
                 site,
-                at: now,
-                is_trusted: true,
-                is_gone: false,
+                resolved_at: now,
+                is_valid: true,
+                has_no_hosts: false,
             };
             all.insert(destination.into(), found);
         }
@@ -111,7 +115,7 @@ impl SiteCache {
     /// Returns the site found by a destination's last lookup.
     pub(crate) fn latest(&self, destination: &str) -> Option<Arc<Site>> {
         let all = self.0.lock();
-        let found = all.get(destination).filter(|found| !found.is_gone);
+        let found = all.get(destination).filter(|found| !found.has_no_hosts);
         found.map(|found| found.site.clone())
     }
 
@@ -120,7 +124,8 @@ impl SiteCache {
     pub(crate) fn superseding(&self, destination: &str, routed: &Site) -> Option<Arc<Site>> {
         let all = self.0.lock();
         let latest = &all.get(destination)?.site;
-        let has_demands = !latest.demands.is_empty() || !routed.demands.is_empty();
+        let has_demands =
+            !latest.tls_requirements.is_empty() || !routed.tls_requirements.is_empty();
         (has_demands && !std::ptr::eq(&**latest, routed) && **latest != *routed)
             .then(|| latest.clone())
     }
@@ -128,7 +133,7 @@ impl SiteCache {
     /// Records that a destination currently has no MX hosts.
     pub(crate) fn mark_no_hosts(&self, destination: &str) {
         if let Some(found) = self.0.lock().get_mut(destination) {
-            (found.is_trusted, found.is_gone) = (false, true);
+            (found.is_valid, found.has_no_hosts) = (false, true);
         }
     }
 
@@ -137,12 +142,12 @@ impl SiteCache {
         let all = self.0.lock();
         let chosen = all
             .iter()
-            .filter(|(_, found)| !found.is_gone && is_chosen(&found.site));
+            .filter(|(_, found)| !found.has_no_hosts && is_chosen(&found.site));
         chosen.map(|(destination, _)| destination.clone()).collect()
     }
 
     pub(crate) fn forget_unused(&self, since: Instant) {
-        self.0.lock().retain(|_, found| found.at >= since);
+        self.0.lock().retain(|_, found| found.resolved_at >= since);
     }
 }
 
@@ -166,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_a_providers_only_if_all_its_hosts_are() {
+    fn site_has_a_provider_only_if_all_hosts_match() {
         let google = "aspmx.l.google.com";
         let provider = |records: &[(u16, &str)]| site(records).provider;
         assert_eq!(provider(&[(1, google), (9, "own.test")]), None);

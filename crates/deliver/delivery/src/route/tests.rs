@@ -18,10 +18,16 @@ fn is_own(address: IpAddr) -> bool {
     address == ip("192.0.2.99")
 }
 
-fn names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
+fn host_names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
     hosts("d.example", answer, &["us.example".into()], &mut random)
-        .map(|found| found.hosts.into_iter().map(|host| host.host).collect())
+        .map(|found| {
+            found
+                .eligible_hosts
+                .into_iter()
+                .map(|host| host.host)
+                .collect()
+        })
         .map_err(|no| (no.permanent, no.enhanced))
 }
 
@@ -43,7 +49,7 @@ fn mx_response_maps_to_hosts_or_error() {
         (mx(&[(10, "us.example"), (20, "b")]), Err((true, "5.4.6"))),
     ];
     for (answer, expected) in table {
-        assert_eq!(names(answer.clone()), expected, "{answer:?}");
+        assert_eq!(host_names(answer.clone()), expected, "{answer:?}");
     }
 }
 
@@ -57,15 +63,15 @@ fn hops_keep_host_order_and_stop_at_own_address() {
     let backup = |list: Vec<(MxHost, AddressAnswer)>, backup| {
         hops("d.example", list, 25, backup, false, is_own)
             .map(|route| {
-                let hops = route.hops.into_iter();
+                let hops = route.build_route.into_iter();
                 hops.map(|hop| format!("{} {}", hop.host, hop.address))
                     .collect::<Vec<_>>()
             })
             .map_err(|no| (no.permanent, no.enhanced))
     };
-    let of = |list| backup(list, false);
+    let route_for = |list| backup(list, false);
     assert_eq!(
-        of(vec![
+        route_for(vec![
             (host(1, "a"), found(&["192.0.2.1", "2001:db8::1"])),
             (host(2, "b"), found(&["192.0.2.2"]))
         ]),
@@ -76,7 +82,7 @@ fn hops_keep_host_order_and_stop_at_own_address() {
         ])
     );
     assert_eq!(
-        of(vec![
+        route_for(vec![
             (host(1, "a"), found(&["192.0.2.1"])),
             (host(2, "b"), found(&["192.0.2.99"])),
             (host(2, "c"), found(&["192.0.2.3"]))
@@ -85,16 +91,16 @@ fn hops_keep_host_order_and_stop_at_own_address() {
         "our own address ends the list"
     );
     assert_eq!(
-        of(vec![(host(1, "b"), found(&["192.0.2.99"]))]),
+        route_for(vec![(host(1, "b"), found(&["192.0.2.99"]))]),
         Err((true, "5.4.6"))
     );
     assert_eq!(
-        of(vec![(host(1, "a"), AddressAnswer::NoDomain)]),
+        route_for(vec![(host(1, "a"), AddressAnswer::NoDomain)]),
         Err((true, "5.4.4"))
     );
     let gone = || (host(1, "a"), AddressAnswer::NoAddress);
     assert_eq!(
-        of(vec![gone(), (host(2, "b"), found(&["192.0.2.99"]))]),
+        route_for(vec![gone(), (host(2, "b"), found(&["192.0.2.99"]))]),
         Err((false, "4.4.4")),
         "the backup waits, whatever becomes of the better ones"
     );
@@ -104,14 +110,14 @@ fn hops_keep_host_order_and_stop_at_own_address() {
         (host(2, "b"), AddressAnswer::TempFail("x".into())),
     ];
     assert_eq!(
-        of(mixed),
+        route_for(mixed),
         Err((false, "4.4.3")),
         "a lookup that failed is not an absence"
     );
 }
 
 /// Builds hosts in preference order with the given address counts. `None` is a failed lookup.
-fn found(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
+fn resolved_hosts(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
     let one = |(number, count): (u16, &Option<u8>)| {
         let host = MxHost {
             preference: number,
@@ -132,12 +138,12 @@ fn found(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
 
 #[test]
 fn route_spreads_addresses_and_tracks_completeness() {
-    let of = |counts: &[Option<u8>], cut| {
-        let route = hops("d.example", found(counts), 25, false, cut, is_own);
+    let route_for = |counts: &[Option<u8>], cut| {
+        let route = hops("d.example", resolved_hosts(counts), 25, false, cut, is_own);
         let per_host = |route: Route| {
             let of_host = |n: usize| {
                 let name = format!("mx{n}");
-                let hops = route.hops.iter();
+                let hops = route.build_route.iter();
                 hops.filter(|hop| hop.host == name).count()
             };
             let each: Vec<_> = (0..counts.len()).map(of_host).collect();
@@ -164,10 +170,14 @@ fn route_spreads_addresses_and_tracks_completeness() {
     ];
     for &(counts, cut, each, whole) in table {
         let expected = Ok((each.to_vec(), whole));
-        assert_eq!(of(counts, cut), expected, "{counts:?}");
+        assert_eq!(route_for(counts, cut), expected, "{counts:?}");
     }
-    assert_eq!(of(&[Some(0)], false), Err((true, "5.4.4")));
-    assert_eq!(of(&[Some(0)], true), Err((false, "4.4.4")), "of many");
+    assert_eq!(route_for(&[Some(0)], false), Err((true, "5.4.4")));
+    assert_eq!(
+        route_for(&[Some(0)], true),
+        Err((false, "4.4.4")),
+        "of many"
+    );
 }
 
 #[test]
@@ -184,15 +194,19 @@ fn an_mx_record_may_name_an_address() {
 }
 
 #[test]
-fn literals() {
+fn address_literals_are_parsed_and_checked_for_loops() {
     let to = |address: &str| {
-        let hops = to_literal("[x]", ip(address), 25, is_own);
-        hops.map(|route| route.hops.len()).map_err(|no| no.enhanced)
+        let hops = route_to_literal("[x]", ip(address), 25, is_own);
+        hops.map(|route| route.build_route.len())
+            .map_err(|no| no.enhanced)
     };
     assert_eq!(to("192.0.2.1"), Ok(1));
     assert_eq!(to("192.0.2.99"), Err("5.4.6"));
-    assert_eq!(literal("[192.0.2.1]"), Some(ip("192.0.2.1")));
-    assert_eq!(literal("[ipv6:2001:db8::1]"), Some(ip("2001:db8::1")));
+    assert_eq!(parse_address_literal("[192.0.2.1]"), Some(ip("192.0.2.1")));
+    assert_eq!(
+        parse_address_literal("[ipv6:2001:db8::1]"),
+        Some(ip("2001:db8::1"))
+    );
     for not in [
         "192.0.2.1",
         "[2001:db8::1]",
@@ -200,6 +214,6 @@ fn literals() {
         "example.com",
         "[]",
     ] {
-        assert_eq!(literal(not), None, "{not}");
+        assert_eq!(parse_address_literal(not), None, "{not}");
     }
 }

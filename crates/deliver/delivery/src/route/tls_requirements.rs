@@ -1,6 +1,6 @@
-//! A domain's TLS requirements for each MX host. They are resolved with the MX records and are part
-//! of the [`Site`](crate::route::site::Site), so domains with different requirements never share a queue
-//! or connection.
+//! Determines a domain's TLS requirements for each MX host. They are resolved with the MX records
+//! and are part of the [`Site`](crate::route::site::Site), so domains with different requirements
+//! never share a queue or connection.
 
 use std::sync::Arc;
 
@@ -17,16 +17,17 @@ use crate::route::ANY_DOMAIN;
 /// they may have TLSA records.
 const TLSA_HOSTS_MAX: usize = 32;
 
-/// The TLSA records of each host, for a domain whose MX answer is signed (RFC 7672 section 2.2.1).
-pub(crate) async fn published(
+/// Looks up the TLSA records of each host, for a domain whose MX records are DNSSEC-signed
+/// (RFC 7672 section 2.2.1).
+pub(crate) async fn lookup_tlsa(
     resolver: &Resolver,
     domain: &str,
     hosts: &[MxHost],
     port: u16,
 ) -> Vec<TlsaStatus> {
-    let asked = hosts.iter().take(TLSA_HOSTS_MAX);
-    let asked = asked.map(|mx| lookup_host_tlsa(resolver, domain, &mx.host, port));
-    let mut all = join_all(asked).await;
+    let lookups = hosts.iter().take(TLSA_HOSTS_MAX);
+    let lookups = lookups.map(|mx| lookup_host_tlsa(resolver, domain, &mx.host, port));
+    let mut all = join_all(lookups).await;
     all.resize(hosts.len(), TlsaStatus::Unknown);
     all
 }
@@ -75,7 +76,7 @@ pub(crate) fn apply_sts_exceptions(
 
 /// Returns one TLS requirement per host, or an empty list if no host has any. `published` is empty
 /// if DANE does not apply.
-pub(crate) fn decide(
+pub(crate) fn requirements_for_hosts(
     hosts: &[MxHost],
     published: Vec<TlsaStatus>,
     policy: Option<&Policy>,
@@ -89,7 +90,7 @@ pub(crate) fn decide(
         .collect();
     match demands
         .iter()
-        .all(|demand| *demand == TlsRequirement::Nothing)
+        .all(|requirement| *requirement == TlsRequirement::Nothing)
     {
         true => Vec::new(),
         false => demands,
@@ -97,8 +98,8 @@ pub(crate) fn decide(
 }
 
 /// Returns why a host is excluded from delivery, if it is. The text may contain [`ANY_DOMAIN`].
-pub(crate) fn exclusion_reason(host: &str, demand: &TlsRequirement) -> Option<String> {
-    match demand {
+pub(crate) fn exclusion_reason(host: &str, requirement: &TlsRequirement) -> Option<String> {
+    match requirement {
         TlsRequirement::Unlisted => Some(format!(
             "the MTA-STS policy of {ANY_DOMAIN} does not list its MX host {host}, and no listed host has an address; the domain's \
              administrator must correct the policy or the MX records"
@@ -112,19 +113,19 @@ pub(crate) fn exclusion_reason(host: &str, demand: &TlsRequirement) -> Option<St
 }
 
 /// Formats the error for a host that does not meet its TLS requirement because of `cause`.
-pub(crate) fn unmet_policy_message(demand: &TlsRequirement, cause: &str) -> String {
-    match demand.is_dane() {
+pub(crate) fn unmet_policy_message(requirement: &TlsRequirement, cause: &str) -> String {
+    match requirement.is_dane() {
         true => format!("DANE forbids delivery to this host: {cause}"),
         false => format!("the domain's MTA-STS policy forbids delivery to this host: {cause}"),
     }
 }
 
 /// Updates the TLS policy metrics for a host.
-pub(crate) fn record_policy_result(demand: &TlsRequirement, is_met: bool) {
-    let policy = match demand {
+pub(crate) fn record_policy_result(requirement: &TlsRequirement, is_met: bool) {
+    let policy = match requirement {
         TlsRequirement::Nothing => return,
         TlsRequirement::Testing { .. } => "mta_sts_testing",
-        _ if demand.is_dane() => "dane",
+        _ if requirement.is_dane() => "dane",
         _ => "mta_sts",
     };
     match is_met {

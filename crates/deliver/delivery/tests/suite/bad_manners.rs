@@ -4,31 +4,31 @@ use std::time::{Duration, Instant};
 
 use proto::v1::Verdict;
 
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// A flooding host must not be read and buffered until the write timeout.
 #[tokio::test]
 async fn flooding_host_is_disconnected_quickly() {
     const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-    // More than both ends' socket buffers hold.
+    // Larger than the socket buffers at both ends combined.
     const BODY_BYTES: usize = 16 << 20;
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let flood = |verb: &str, _| match verb {
         "CONTENT" => Action::Flood,
         _ => Action::Normal,
     };
-    let remote = world.domain("d.test", flood).await;
-    let mut config = world.config();
+    let remote = env.start_mx_host("d.test", flood).await;
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = REPLY_TIMEOUT;
     }
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(BODY_BYTES / line.len());
     let begun = Instant::now();
-    let id = world.queue.append("d.test", &["a"], body);
-    let results = world.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &["a"], body);
+    let results = env.queue.results(id, 0).await;
     let took = begun.elapsed();
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text.contains("has no end"), "{results:?}");
@@ -38,23 +38,23 @@ async fn flooding_host_is_disconnected_quickly() {
 }
 
 #[tokio::test]
-async fn nothing_waits_for_the_reply_to_quit() {
-    let mut world = TestEnv::new().await;
+async fn delivery_does_not_wait_for_quit_reply() {
+    let mut env = TestEnv::new().await;
     let silent = |verb: &str, nth| match (verb, nth) {
         ("QUIT", 0) => Action::Hang,
         _ => Action::Normal,
     };
-    let remote = world.domain("d.test", silent).await;
-    let mut config = world.config();
-    config.idle = Duration::from_millis(50);
+    let remote = env.start_mx_host("d.test", silent).await;
+    let mut config = env.config();
+    config.idle_timeout = Duration::from_millis(50);
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     for number in 0..2 {
         let begun = Instant::now();
-        let id = world.queue.append("d.test", &["a"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &["a"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let took = begun.elapsed();
         assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
@@ -68,22 +68,22 @@ async fn nothing_waits_for_the_reply_to_quit() {
 #[tokio::test]
 async fn item_arriving_at_idle_timeout_is_not_delayed() {
     const IDLE: Duration = Duration::from_millis(20);
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let silent = |verb: &str, _| match verb {
         "QUIT" => Action::Hang,
         _ => Action::Normal,
     };
-    world.domain("d.test", silent).await;
-    let mut config = world.config();
-    config.idle = IDLE;
+    env.start_mx_host("d.test", silent).await;
+    let mut config = env.config();
+    config.idle_timeout = IDLE;
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     for number in 0..40 {
         let begun = Instant::now();
-        let id = world.queue.append("d.test", &["a"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &["a"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let took = begun.elapsed();
         assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
@@ -94,18 +94,19 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
 
 #[tokio::test]
 async fn broken_pipelining_falls_back_to_single_commands() {
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Normal).await;
-    remote.seen.lock().drops_pipelined = true;
-    let node = world.node(world.config()).await;
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    remote.state.lock().drops_pipelined = true;
+    let node = env.start_node(env.config()).await;
     for name in ["a", "b"] {
-        let id = world.queue.append("d.test", &[name], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &[name], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
-    // The first connection detected the broken PIPELINING.
+    // Expect two connections: the first detects the broken PIPELINING, and the second delivers both
+    // messages.
     assert_eq!(remote.count("CONNECT"), 2);
-    assert_eq!(remote.taken().len(), 2);
+    assert_eq!(remote.accepted().len(), 2);
     node.shut_down().await;
 }
 
@@ -119,10 +120,12 @@ async fn one_message_per_connection_host_gets_all_mail() {
 #[tokio::test]
 async fn message_rejected_on_two_used_connections_is_retried() {
     let full = |verb: &str, nth: usize| match (verb, nth) {
-        // Both connections deliver a message at the same time.
+        // Delay the first two final replies, so that two connections each deliver one message
+        // concurrently.
         ("DOT", 0 | 1) => Action::Late(Duration::from_millis(100)),
-        // The worker whose third message is rejected cannot reconnect.
-        ("CONNECT", 2 | 3) => say("421 4.7.0 too many connections"),
+        // Reject the next two connections, so that the worker whose message is rejected cannot
+        // reconnect.
+        ("CONNECT", 2 | 3) => reply_with("421 4.7.0 too many connections"),
         _ => Action::Normal,
     };
     deliver_one_each(2, 3, full).await;
@@ -133,21 +136,21 @@ async fn deliver_one_each(
     messages: usize,
     script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
 ) {
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("d.test", script).await;
-    remote.seen.lock().one_message_per_connection = true;
-    let mut config = world.config();
-    config.idle = Duration::from_secs(10);
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("d.test", script).await;
+    remote.state.lock().one_message_per_connection = true;
+    let mut config = env.config();
+    config.idle_timeout = Duration::from_secs(10);
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = connections;
     }
-    let append = |_| world.queue.append("d.test", &["a"], "x\r\n");
+    let append = |_| env.queue.append("d.test", &["a"], "x\r\n");
     let ids: Vec<_> = (0..messages).map(append).collect();
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     for id in ids {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
-    assert_eq!(remote.taken().len(), messages);
+    assert_eq!(remote.accepted().len(), messages);
     node.shut_down().await;
 }

@@ -1,65 +1,67 @@
-//! Hosts that name a CA Secret, and domains whose MTA-STS policy is relaxed.
+//! Tests next hops that reference a CA Secret, and domains that are exempted from MTA-STS
+//! enforcement.
 
 use std::sync::Arc;
 
-use crate::support::policies::Expected::{Secured, Waits};
+use crate::support::policies::ExpectedDelivery::{DeliveredOverTls, Waits};
 use crate::support::policies::TlsPolicyEnv;
 
 #[tokio::test]
 async fn missing_target_ca_secret_defers_without_connecting() {
-    let mut all = TlsPolicyEnv::new().await;
-    all.world.declare(
+    let mut env = TlsPolicyEnv::new().await;
+    env.base.load_manifests(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
          spec: {domain: shop.test, inbound: {targets: \
          [{host: mx.shop.test, port: PORT, tls: Required, caSecretName: company}]}}\n",
     );
-    let chain = all.ca.issue("mx.shop.test");
-    let host = all.host("mx.shop.test", Some(&chain)).await;
-    let node = all.world.node(all.config()).await;
+    let chain = env.ca.issue("mx.shop.test");
+    let host = env.start_host("mx.shop.test", Some(&chain)).await;
+    let node = env.base.start_node(env.config()).await;
     let expected = Waits("4.3.5", &["default/company is missing", "caSecretName"]);
-    expected.check("missing", &all.send("shop.test").await, &host);
+    expected.check("missing", &env.send("shop.test").await, &host);
     assert_eq!(host.count("EHLO"), 0);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn unverified_tls_does_not_need_pool_ca_secret() {
-    let mut all = TlsPolicyEnv::new().await;
+    let mut env = TlsPolicyEnv::new().await;
     let mut hosts = Vec::new();
     for domain in ["plain.test", "strict.test"] {
         let name = format!("mx.{domain}");
-        all.world.mx(domain, &[(10, &name)]);
-        let chain = all.ca.issue(&name);
-        hosts.push(all.host(&name, Some(&chain)).await);
+        env.base.set_mx(domain, &[(10, &name)]);
+        let chain = env.ca.issue(&name);
+        hosts.push(env.start_host(&name, Some(&chain)).await);
     }
-    all.publish("strict.test", "enforce", "mx.strict.test")
+    env.publish_policy("strict.test", "enforce", "mx.strict.test")
         .await;
-    let mut config = all.config();
+    let mut config = env.config();
     config.settings.as_mut().unwrap().ca = Some("mail/company".into());
-    let node = all.world.node(config).await;
-    let sent = Secured("certificate not checked");
-    sent.check("plain", &all.send("plain.test").await, &hosts[0]);
-    let waits = Waits("4.3.5", &["mail/company is missing"]);
-    waits.check("strict", &all.send("strict.test").await, &hosts[1]);
+    let node = env.base.start_node(config).await;
+    let sent = DeliveredOverTls("certificate not checked");
+    sent.check("plain", &env.send("plain.test").await, &hosts[0]);
+    let deferred = Waits("4.3.5", &["mail/company is missing"]);
+    deferred.check("strict", &env.send("strict.test").await, &hosts[1]);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn an_mta_sts_exception_relaxes_the_policy_of_that_domain_only() {
-    let mut all = TlsPolicyEnv::new().await;
-    let chain = all.ca.expired("mx.partner.test");
-    let host = all.host("mx.partner.test", Some(&chain)).await;
+    let mut env = TlsPolicyEnv::new().await;
+    let chain = env.ca.issue_expired("mx.partner.test");
+    let host = env.start_host("mx.partner.test", Some(&chain)).await;
     for domain in ["partner.test", "sub.partner.test"] {
-        all.world.mx(domain, &[(10, "mx.partner.test")]);
-        all.publish(domain, "enforce", "mx.partner.test").await;
+        env.base.set_mx(domain, &[(10, "mx.partner.test")]);
+        env.publish_policy(domain, "enforce", "mx.partner.test")
+            .await;
     }
-    let mut config = all.config();
+    let mut config = env.config();
     config.settings.as_mut().unwrap().mta_sts_exceptions =
         Arc::new([Arc::<str>::from("partner.test")]);
-    let node = all.world.node(config).await;
-    let waits = Waits("4.7.5", &["expired"]);
-    waits.check("enforced", &all.send("sub.partner.test").await, &host);
-    let sent = Secured("MTA-STS testing would fail: certificate not valid");
-    sent.check("relaxed", &all.send("partner.test").await, &host);
+    let node = env.base.start_node(config).await;
+    let deferred = Waits("4.7.5", &["expired"]);
+    deferred.check("enforced", &env.send("sub.partner.test").await, &host);
+    let sent = DeliveredOverTls("MTA-STS testing would fail: certificate not valid");
+    sent.check("relaxed", &env.send("partner.test").await, &host);
     node.shut_down().await;
 }

@@ -11,19 +11,20 @@ use tokio::process::{Child, Command};
 
 use crate::dane::{DaneCase, dane_cases, dane_config};
 use crate::support::TEST_TIMEOUT;
-use crate::support::policies::{Expected, TlsPolicyEnv};
-use crate::support::remote::Remote;
+use crate::support::policies::{ExpectedDelivery, TlsPolicyEnv};
+use crate::support::remote::FakeSmtpServer;
 
-/// `posttls-finger` asks only the name server of `/etc/resolv.conf`, which has no port.
-const UNBOUND: &str = "127.0.53.1";
-const KNOT: &str = "127.0.53.2";
-/// A zone without signatures, whose parent says that it has a key.
-const BOGUS: &str = "_tcp.mx-bogus.signed.test";
+/// Address of the validating resolver. It listens on port 53 because `posttls-finger` uses only the
+/// name server in `/etc/resolv.conf`, which cannot specify a port.
+const UNBOUND_ADDRESS: &str = "127.0.53.1";
+const KNOT_ADDRESS: &str = "127.0.53.2";
+/// An unsigned zone whose parent publishes a DS record for it, so DNSSEC validation fails.
+const BOGUS_ZONE: &str = "_tcp.mx-bogus.signed.test";
 
-/// The records of one zone.
-fn zone(name: &str, all: &[(DaneCase, Remote)], port: u16) -> String {
+/// Returns the zone file for `name`, with the MX, A and TLSA records of the test cases.
+fn zone_file(name: &str, all: &[(DaneCase, FakeSmtpServer)], port: u16) -> String {
     let mut text = format!(
-        "$ORIGIN {name}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 60\n@ NS ns\nns A {KNOT}\n"
+        "$ORIGIN {name}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 60\n@ NS ns\nns A {KNOT_ADDRESS}\n"
     );
     for (one, remote) in all {
         let (domain, host) = (&one.domain, &one.host);
@@ -36,13 +37,17 @@ fn zone(name: &str, all: &[(DaneCase, Remote)], port: u16) -> String {
         writeln!(text, "{host}. A {}", remote.address.ip()).unwrap();
         if one.records.is_none() {
             let digest = "0".repeat(64);
-            writeln!(text, "{BOGUS}. NS ns\n{BOGUS}. DS 1 13 2 {digest}").unwrap();
+            writeln!(
+                text,
+                "{BOGUS_ZONE}. NS ns\n{BOGUS_ZONE}. DS 1 13 2 {digest}"
+            )
+            .unwrap();
         }
         for record in one.records.iter().flatten() {
             let data: String = record
                 .data
                 .iter()
-                .map(|octet| format!("{octet:02x}"))
+                .map(|byte| format!("{byte:02x}"))
                 .collect();
             let (usage, selector, matching) = (record.usage, record.selector, record.matching);
             writeln!(
@@ -56,15 +61,19 @@ fn zone(name: &str, all: &[(DaneCase, Remote)], port: u16) -> String {
 }
 
 /// Runs a program and returns its stdout and stderr.
-async fn output(dir: &Path, program: &str, arguments: &[&str]) -> String {
+async fn run_command(dir: &Path, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     let out = command.args(arguments).current_dir(dir).output().await;
     let out = out.unwrap_or_else(|error| panic!("{program}: {error}"));
     String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned()
 }
 
-/// Starts both servers, which end when they are dropped.
-async fn name_servers(dir: &Path, all: &[(DaneCase, Remote)], port: u16) -> [Child; 2] {
+/// Starts knot and unbound. Both are killed when the returned handles are dropped.
+async fn start_name_servers(
+    dir: &Path,
+    all: &[(DaneCase, FakeSmtpServer)],
+    port: u16,
+) -> [Child; 2] {
     let write = |name: &str, text: String| std::fs::write(dir.join(name), text).unwrap();
     let start = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);
@@ -76,16 +85,16 @@ async fn name_servers(dir: &Path, all: &[(DaneCase, Remote)], port: u16) -> [Chi
         started.unwrap_or_else(|error| panic!("{program}: {error}"))
     };
     let place = dir.display();
-    for name in ["signed.test", "plain.test", BOGUS] {
-        write(&format!("{name}.zone"), zone(name, all, port));
+    for name in ["signed.test", "plain.test", BOGUS_ZONE] {
+        write(&format!("{name}.zone"), zone_file(name, all, port));
     }
     write(
         "knot.conf",
         format!(
-            "server:\n  listen: {KNOT}@{port}\n  rundir: {place}\ndatabase:\n  storage: {place}\n\
+            "server:\n  listen: {KNOT_ADDRESS}@{port}\n  rundir: {place}\ndatabase:\n  storage: {place}\n\
              log:\n- target: stderr\n  any: warning\npolicy:\n- id: manual\n  manual: on\n\
              template:\n- id: default\n  storage: {place}\n\
-             zone:\n- domain: plain.test\n- domain: {BOGUS}\n- domain: signed.test\n  dnssec-signing: on\n  dnssec-policy: manual\n"
+             zone:\n- domain: plain.test\n- domain: {BOGUS_ZONE}\n- domain: signed.test\n  dnssec-signing: on\n  dnssec-policy: manual\n"
         ),
     );
     let generate = [
@@ -97,32 +106,32 @@ async fn name_servers(dir: &Path, all: &[(DaneCase, Remote)], port: u16) -> [Chi
         "ksk=yes",
         "zsk=yes",
     ];
-    output(dir, "keymgr", &generate).await;
-    let ds = output(dir, "keymgr", &["-c", "knot.conf", "signed.test", "ds"]).await;
+    run_command(dir, "keymgr", &generate).await;
+    let ds = run_command(dir, "keymgr", &["-c", "knot.conf", "signed.test", "ds"]).await;
     let ds = ds.lines().next().expect("a DS record");
     let mut unbound = format!(
-        "server:\n interface: {UNBOUND}\n username: \"\"\n chroot: \"\"\n directory: \"{place}\"\n pidfile: \"\"\n use-syslog: no\n \
+        "server:\n interface: {UNBOUND_ADDRESS}\n username: \"\"\n chroot: \"\"\n directory: \"{place}\"\n pidfile: \"\"\n use-syslog: no\n \
          do-not-query-localhost: no\n trust-anchor-signaling: no\n local-zone: \".\" refuse\n local-zone: \"test.\" transparent\n \
          trust-anchor: \"{ds}\"\n"
     );
-    for zone in ["signed.test", "plain.test", BOGUS, "."] {
+    for zone in ["signed.test", "plain.test", BOGUS_ZONE, "."] {
         writeln!(
             unbound,
-            "stub-zone:\n name: \"{zone}\"\n stub-addr: {KNOT}@{port}"
+            "stub-zone:\n name: \"{zone}\"\n stub-addr: {KNOT_ADDRESS}@{port}"
         )
         .unwrap();
     }
     write("unbound.conf", unbound);
     write(
         "resolv.conf",
-        format!("nameserver {UNBOUND}\noptions trust-ad\n"),
+        format!("nameserver {UNBOUND_ADDRESS}\noptions trust-ad\n"),
     );
     write(
         "main.cf",
         "compatibility_level = 3.6\nmyhostname = finger.test\ndnssec_probe =\n".into(),
     );
     let knot = start("knotd", &["-c", "knot.conf"]);
-    wait_for_name_server(SocketAddr::new(KNOT.parse().unwrap(), port)).await;
+    wait_for_name_server(SocketAddr::new(KNOT_ADDRESS.parse().unwrap(), port)).await;
     [knot, start("unbound", &["-d", "-c", "unbound.conf"])]
 }
 
@@ -148,13 +157,14 @@ async fn postfix_verifies_the_same_hosts() {
     let mut all = TlsPolicyEnv::new().await;
     let mut hosts = Vec::new();
     for one in dane_cases() {
-        let remote = all.host(&one.host, one.chain.as_ref()).await;
+        let remote = all.start_host(&one.host, one.chain.as_ref()).await;
         hosts.push((one, remote));
     }
-    let (dir, port) = (tempfile::tempdir().unwrap(), all.world.port);
-    let _servers = name_servers(dir.path(), &hosts, port).await;
-    all.world.resolver = wait_for_name_server(SocketAddr::new(UNBOUND.parse().unwrap(), 53)).await;
-    let node = all.world.node(dane_config(&all)).await;
+    let (dir, port) = (tempfile::tempdir().unwrap(), all.base.port);
+    let _servers = start_name_servers(dir.path(), &hosts, port).await;
+    all.base.resolver =
+        wait_for_name_server(SocketAddr::new(UNBOUND_ADDRESS.parse().unwrap(), 53)).await;
+    let node = all.base.start_node(dane_config(&all)).await;
     for (one, remote) in &hosts {
         let result = all.send(&one.domain).await;
         one.expected.check(&one.domain, &result, remote);
@@ -162,7 +172,8 @@ async fn postfix_verifies_the_same_hosts() {
             "mount --bind resolv.conf /etc/resolv.conf && MAIL_CONFIG=$PWD posttls-finger -c -l dane -L summary {}:{port}",
             one.domain
         );
-        let finger_output = output(dir.path(), "unshare", &["--mount", "sh", "-c", &script]).await;
+        let finger_output =
+            run_command(dir.path(), "unshare", &["--mount", "sh", "-c", &script]).await;
         println!(
             "{}: {} {} {}\n{finger_output}",
             one.domain, result.tls, result.enhanced, result.text
@@ -171,7 +182,7 @@ async fn postfix_verifies_the_same_hosts() {
             finger_output.contains("TLSA lookup error"),
             one.records.is_none()
         );
-        let is_verified = matches!(one.expected, Expected::Secured(end) if end.ends_with("DANE"));
+        let is_verified = matches!(one.expected, ExpectedDelivery::DeliveredOverTls(end) if end.ends_with("DANE"));
         assert_eq!(
             finger_output.contains("Verified TLS connection"),
             is_verified,

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use delivery::{MissingKey, SigningKey, SigningKeys};
+use delivery::{MissingKeyPolicy, SigningKey, SigningKeys};
 use proto::v1::Verdict;
 use rand::{RngExt, SeedableRng};
 
 use crate::support::TestEnv;
 use crate::support::log::LogCapture;
-use crate::support::remote::{AcceptedMessage, Action, say};
+use crate::support::remote::{AcceptedMessage, Action, reply_with};
 
-const FIELD: &[u8] = b"DKIM-Signature: ";
+const SIGNATURE_PREFIX: &[u8] = b"DKIM-Signature: ";
 
-fn good(_: &str, _: usize) -> Action {
+fn accept_all(_: &str, _: usize) -> Action {
     Action::Normal
 }
 
@@ -30,17 +30,17 @@ fn keys() -> Arc<SigningKeys> {
         let key = SigningKey::from_pem(selector, &made.serialize_der()).unwrap();
         assert!(keys.add("default", "shop.example", key));
     }
-    keys.add_domain("default", "wait.example", MissingKey::Defer);
-    keys.add_domain("default", "send.example", MissingKey::SendUnsigned);
-    keys.add_domain("other", "other.example", MissingKey::Defer);
+    keys.add_domain("default", "wait.example", MissingKeyPolicy::Defer);
+    keys.add_domain("default", "send.example", MissingKeyPolicy::SendUnsigned);
+    keys.add_domain("other", "other.example", MissingKeyPolicy::Defer);
     Arc::new(keys)
 }
 
 /// Splits a message into its leading DKIM-Signature fields and the rest.
-fn split(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
+fn split_signatures(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
     let mut rest = &taken.body[..];
     let mut fields = Vec::new();
-    while rest.starts_with(FIELD) {
+    while rest.starts_with(SIGNATURE_PREFIX) {
         let end = rest
             .windows(3)
             .position(|w| w[..2] == *b"\r\n" && w[2] != b'\t');
@@ -53,8 +53,8 @@ fn split(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
 
 #[tokio::test]
 async fn signatures_are_prepended_without_changing_message() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
     let pieces = [
         "\r\n",
@@ -80,26 +80,24 @@ async fn signatures_are_prepended_without_changing_message() {
         if n == 39 {
             text.push_str(&"a line of a large message \r\n".repeat(100_000));
         }
-        let remote = world.domain(&domain, good).await;
-        let id = world
-            .queue
-            .append(&domain, &["b"], Bytes::from(text.clone()));
+        let remote = env.start_mx_host(&domain, accept_all).await;
+        let id = env.queue.append(&domain, &["b"], Bytes::from(text.clone()));
         sent.push((remote, id, text));
     }
     // Signing 40 messages at once can outlast the suite's short timeouts on a busy machine.
-    let mut config = world.config();
+    let mut config = env.config();
     let settings = config.settings.as_mut().unwrap();
     let timeout = std::time::Duration::from_secs(10);
     settings.connect_timeout = timeout;
     settings.reply_timeout = timeout;
     settings.final_reply_timeout = timeout;
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     for (remote, id, text) in sent {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         assert_eq!(results[0].dkim_selectors, ["r1", "e1"]);
-        let taken = remote.taken().remove(0);
-        let (fields, rest) = split(&taken);
+        let taken = remote.accepted().remove(0);
+        let (fields, rest) = split_signatures(&taken);
         assert_eq!(fields.len(), 2);
         assert!(
             rest == text.as_bytes(),
@@ -112,9 +110,9 @@ async fn signatures_are_prepended_without_changing_message() {
 
 #[tokio::test]
 async fn only_the_tenants_own_domain_in_from_is_signed() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
-    let remote = world.domain("a.test", good).await;
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
+    let remote = env.start_mx_host("a.test", accept_all).await;
     let unsigned = [
         "From: a@else.example\r\n\r\nx\r\n",
         "From: a@other.example\r\n\r\nx\r\n",
@@ -126,10 +124,10 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
     ];
     let mut ids: Vec<_> = unsigned
         .iter()
-        .map(|text| world.queue.append("a.test", &["b"], *text))
+        .map(|text| env.queue.append("a.test", &["b"], *text))
         .collect();
-    // Another tenant's mail from the domain.
-    ids.push(world.queue.append_with(
+    // Mail from another tenant with this tenant's domain in From must not be signed.
+    ids.push(env.queue.append_with(
         "a.test",
         &["b"],
         "From: a@shop.example\r\n\r\nx\r\n",
@@ -137,8 +135,8 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
             handout.message.as_mut().unwrap().tenant = "other".into();
         },
     ));
-    // Unauthenticated inbound mail that claims the tenant's domain.
-    ids.push(world.queue.append_with(
+    // Unauthenticated inbound mail with the tenant's domain in From must not be signed.
+    ids.push(env.queue.append_with(
         "a.test",
         &["b"],
         "From: a@shop.example\r\n\r\nx\r\n",
@@ -146,15 +144,15 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
             handout.message.as_mut().unwrap().has_principal = false;
         },
     ));
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for id in ids {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         assert!(results[0].dkim_selectors.is_empty());
     }
-    for taken in remote.taken() {
+    for taken in remote.accepted() {
         assert!(
-            !taken.body.starts_with(FIELD),
+            !taken.body.starts_with(SIGNATURE_PREFIX),
             "{}",
             taken.body.escape_ascii()
         );
@@ -165,13 +163,13 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
 /// The reason for a missing signature is logged exactly once.
 #[tokio::test]
 async fn a_missing_signature_is_logged_with_its_reason() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
     let (lines, _log) = LogCapture::begin();
-    world.domain("a.test", good).await;
+    env.start_mx_host("a.test", accept_all).await;
     let append = |from: &str, attempts, has_principal| {
         let text = format!("{from}Subject: x\r\n\r\nx\r\n");
-        world.queue.append_with("a.test", &["b"], text, |handout| {
+        env.queue.append_with("a.test", &["b"], text, |handout| {
             handout.attempts = attempts;
             handout.message.as_mut().unwrap().has_principal = has_principal;
         })
@@ -185,9 +183,9 @@ async fn a_missing_signature_is_logged_with_its_reason() {
         append("", 0, false),
         append("From: a@shop.example\r\n", 0, true),
     ];
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for id in ids {
-        world.queue.results(id, 0).await;
+        env.queue.results(id, 0).await;
     }
     node.shut_down().await;
     let log = lines.text();
@@ -200,58 +198,58 @@ async fn a_missing_signature_is_logged_with_its_reason() {
         "no DKIM key of the domain can sign",
         "no From field with an address",
     ]) {
-        let of = |line: &str| line.contains(&id.to_string()) && line.contains(reason);
-        assert!(log.lines().any(of), "{reason}: {log}");
+        let is_expected_line = |line: &str| line.contains(&id.to_string()) && line.contains(reason);
+        assert!(log.lines().any(is_expected_line), "{reason}: {log}");
     }
 }
 
 #[tokio::test]
 async fn missing_key_defers_when_signing_is_required() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
-    let remote = world.domain("a.test", good).await;
-    let waits = world
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
+    let remote = env.start_mx_host("a.test", accept_all).await;
+    let waits = env
         .queue
         .append("a.test", &["b"], "From: a@wait.example\r\n\r\nx\r\n");
-    let goes = world
+    let goes = env
         .queue
         .append("a.test", &["c"], "From: a@shop.example\r\n\r\nx\r\n");
-    let node = world.node(world.config()).await;
-    let results = world.queue.results(waits, 0).await;
+    let node = env.start_node(env.config()).await;
+    let results = env.queue.results(waits, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text == "dkim key missing" && results[0].never_reached);
     // The connection still serves the next item.
-    let results = world.queue.results(goes, 0).await;
+    let results = env.queue.results(goes, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    assert_eq!(remote.taken().len(), 1);
+    assert_eq!(remote.accepted().len(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn the_declared_size_counts_the_signatures() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
     let body = "From: a@shop.example\r\n\r\nx\r\n";
     let offer = format!("250-remote.test\r\n250 SIZE {}", body.len() + 10);
     let script = move |verb: &str, _: usize| match verb {
-        "EHLO" => say(&offer),
+        "EHLO" => reply_with(&offer),
         _ => Action::Normal,
     };
-    world.domain("a.test", script).await;
-    let id = world.queue.append("a.test", &["b"], body);
-    let node = world.node(world.config()).await;
-    let results = world.queue.results(id, 0).await;
+    env.start_mx_host("a.test", script).await;
+    let id = env.queue.append("a.test", &["b"], body);
+    let node = env.start_node(env.config()).await;
+    let results = env.queue.results(id, 0).await;
     assert_eq!(results[0].enhanced, "5.3.4", "{results:?}");
     node.shut_down().await;
 }
 
-/// The relay's own name uses its parent domain's key. Without a name, DSNs come from a tenant's
-/// domain.
+/// A DSN from the relay's own host name is signed with its parent domain's key. If the relay has no
+/// name, DSNs come from a tenant's domain and use that domain's key.
 #[tokio::test]
 async fn dsn_is_signed_for_its_from_domain() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
-    let remote = world.domain("a.test", good).await;
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
+    let remote = env.start_mx_host("a.test", accept_all).await;
     let report = |from: &str, tenant: &'static str, is_report| {
         let text = format!("From: Mail Delivery System <postmaster@{from}>\r\n\r\nx\r\n");
         let adjust = move |handout: &mut proto::v1::Handout| {
@@ -259,7 +257,7 @@ async fn dsn_is_signed_for_its_from_domain() {
             message.tenant = tenant.into();
             (message.has_principal, message.is_report) = (false, is_report);
         };
-        world.queue.append_with("a.test", &["b"], text, adjust)
+        env.queue.append_with("a.test", &["b"], text, adjust)
     };
     let sent = [
         (report("shop.example", "default", true), "shop.example"),
@@ -267,18 +265,18 @@ async fn dsn_is_signed_for_its_from_domain() {
         // Without a key, the DSN is sent unsigned instead of deferred.
         (report("wait.example", "default", true), ""),
         (report("else.example", "default", true), ""),
-        // Unauthenticated mail that only looks like a DSN.
+        // Unauthenticated mail that only looks like a DSN is not signed.
         (report("shop.example", "default", false), ""),
     ];
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (id, domain) in sent {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let signed = results[0].dkim_selectors.len();
         assert_eq!(signed, if domain.is_empty() { 0 } else { 2 }, "{domain}");
     }
-    for taken in remote.taken() {
-        let (fields, _) = split(&taken);
+    for taken in remote.accepted() {
+        let (fields, _) = split_signatures(&taken);
         let names = |field: &&[u8]| field.windows(15).any(|w| w == b"d=shop.example;");
         assert!(fields.iter().all(names), "{}", taken.body.escape_ascii());
     }
@@ -288,25 +286,25 @@ async fn dsn_is_signed_for_its_from_domain() {
 /// DSNs must be signed like other mail from the same domains.
 #[tokio::test]
 async fn dsn_is_signed_with_wildcard_keys() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut keys = SigningKeys::default();
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
     assert!(keys.add("default", "*.shop.example", key));
-    world.keys = Arc::new(keys);
-    let remote = world.domain("a.test", good).await;
-    let node = world.node(world.config()).await;
+    env.keys = Arc::new(keys);
+    let remote = env.start_mx_host("a.test", accept_all).await;
+    let node = env.start_node(env.config()).await;
     for from in ["mx.shop.example", "shop.example"] {
         let text = format!("From: Mail Delivery System <postmaster@{from}>\r\n\r\nx\r\n");
-        let id = world.queue.append_with("a.test", &["b"], text, |handout| {
+        let id = env.queue.append_with("a.test", &["b"], text, |handout| {
             let message = handout.message.as_mut().unwrap();
             (message.has_principal, message.is_report) = (false, true);
         });
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].dkim_selectors, ["e1"], "{from}");
     }
-    for taken in remote.taken() {
-        let (fields, _) = split(&taken);
+    for taken in remote.accepted() {
+        let (fields, _) = split_signatures(&taken);
         let names = fields[0].windows(15).any(|w| w == b"d=shop.example;");
         assert!(names, "{}", taken.body.escape_ascii());
     }
@@ -324,16 +322,16 @@ spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, pr
     let text = "From: a@shop.example\r\nDate: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@shop.example>\r\nSubject: x\r\n\r\nx\r\n";
     let keys = keys();
     for (provider, is_signed, count) in [("AmazonSES", false, 1), ("SendGrid", true, 2)] {
-        let mut world = TestEnv::new().await;
-        world.keys = keys.clone();
-        world.declare(&pool.replace("PROVIDER", provider));
-        let remote = world.remote("one.test", good).await;
-        let node = world.node(world.config()).await;
-        let id = world.queue.append("a.test", &["b"], text);
-        let results = world.queue.results(id, 0).await;
+        let mut env = TestEnv::new().await;
+        env.keys = keys.clone();
+        env.load_manifests(&pool.replace("PROVIDER", provider));
+        let remote = env.start_host("one.test", accept_all).await;
+        let node = env.start_node(env.config()).await;
+        let id = env.queue.append("a.test", &["b"], text);
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-        let taken = remote.taken().remove(0);
-        let (fields, _) = split(&taken);
+        let taken = remote.accepted().remove(0);
+        let (fields, _) = split_signatures(&taken);
         assert_eq!(fields.len(), count);
         for field in fields {
             let field = String::from_utf8_lossy(field).to_lowercase();
@@ -350,14 +348,14 @@ spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, pr
 
 #[tokio::test]
 async fn items_of_one_message_with_different_owners_share_no_signature() {
-    let mut world = TestEnv::new().await;
-    world.keys = keys();
-    let remote = world.domain("a.test", good).await;
+    let mut env = TestEnv::new().await;
+    env.keys = keys();
+    let remote = env.start_mx_host("a.test", accept_all).await;
     let text = "From: a@shop.example\r\n\r\nx\r\n";
-    // All items wait before the node starts, so it holds them at the same time.
-    let id = world.queue.append("a.test", &["own"], text);
+    // Queue all items before the node starts, so that it leases them at the same time.
+    let id = env.queue.append("a.test", &["own"], text);
     for (number, tenant, has_principal) in [(1, "other", true), (2, "default", false)] {
-        world.queue.append_with("a.test", &["b"], text, |handout| {
+        env.queue.append_with("a.test", &["b"], text, |handout| {
             let item = handout.item.as_mut().unwrap();
             item.message = Bytes::copy_from_slice(&id.to_bytes());
             item.number = number;
@@ -366,12 +364,17 @@ async fn items_of_one_message_with_different_owners_share_no_signature() {
             message.has_principal = has_principal;
         });
     }
-    let node = world.node(world.config()).await;
-    world.queue.results(id, 2).await;
-    assert_eq!(remote.taken().len(), 3);
-    for taken in remote.taken() {
+    let node = env.start_node(env.config()).await;
+    env.queue.results(id, 2).await;
+    assert_eq!(remote.accepted().len(), 3);
+    for taken in remote.accepted() {
         let is_own = taken.to == ["own@a.test"];
-        assert_eq!(taken.body.starts_with(FIELD), is_own, "{:?}", taken.to);
+        assert_eq!(
+            taken.body.starts_with(SIGNATURE_PREFIX),
+            is_own,
+            "{:?}",
+            taken.to
+        );
     }
     node.shut_down().await;
 }

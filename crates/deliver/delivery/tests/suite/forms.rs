@@ -12,11 +12,11 @@ use mail_auth::common::verify::DomainKey;
 use mail_parser::{MessageParser, MimeHeaders};
 use proto::v1::Verdict;
 
-use crate::support::remote::{AcceptedMessage, Action, say};
+use crate::support::remote::{AcceptedMessage, Action, reply_with};
 use crate::support::{TEST_TIMEOUT, TestEnv};
 
 /// EHLO replies, and whether each includes 8BITMIME and SMTPUTF8.
-const OFFERS: [(&str, bool, bool); 3] = [
+const EHLO_REPLIES: [(&str, bool, bool); 3] = [
     ("250-remote.test\r\n250 SIZE", false, false),
     ("250-remote.test\r\n250-SIZE\r\n250 8BITMIME", true, false),
     (
@@ -27,7 +27,7 @@ const OFFERS: [(&str, bool, bool); 3] = [
 ];
 const LINE_BYTES_MAX: usize = 998;
 
-/// A world whose mail from shop.example is signed, and the record of the key.
+/// Returns a test environment that signs mail from `shop.example`, and the key's parsed DNS record.
 async fn world() -> (TestEnv, DomainKey) {
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e", &made.serialize_der()).unwrap();
@@ -55,8 +55,8 @@ fn long_timeout_config(world: &TestEnv) -> delivery::Config {
 }
 
 /// Returns sample messages, and whether each is already signed or encrypted.
-fn mails() -> Vec<(&'static str, String, bool)> {
-    let of = |name, fields: &str, body: &str, sealed| {
+fn sample_messages() -> Vec<(&'static str, String, bool)> {
+    let sample = |name, fields: &str, body: &str, sealed| {
         let text = format!(
             "Received: by x\r\nFrom: Shop, Inc. <a@FROM>\r\nX-Mail: {name}\r\n{fields}\r\n{body}\r\n"
         );
@@ -70,39 +70,39 @@ fn mails() -> Vec<(&'static str, String, bool)> {
         "\u{e4};\u{f6};1\r\n".repeat(20)
     );
     vec![
-        of("plain", "Subject: plain\r\n", "plain", false),
-        of("header", "Subject: Gr\u{f6}\u{df}e\r\n", "plain", false),
-        of(
+        sample("plain", "Subject: plain\r\n", "plain", false),
+        sample("header", "Subject: Gr\u{f6}\u{df}e\r\n", "plain", false),
+        sample(
             "body",
             "Subject: plain\r\n",
             "Gr\u{f6}\u{df}e aus dem Norden",
             false,
         ),
-        of(
+        sample(
             "lines",
             "Content-Type: text/html; charset=utf-8\r\n",
             &html,
             false,
         ),
-        of(
+        sample(
             "attachment",
             "Content-Type: multipart/mixed; boundary=b\r\n",
             &attached,
             false,
         ),
-        of(
+        sample(
             "large",
             "Subject: plain\r\n",
             &"Gr\u{f6}\u{df}e aus dem Norden\r\n".repeat(50_000),
             false,
         ),
-        of(
+        sample(
             "signed",
             "DKIM-Signature: v=1; a=x\r\nSubject: Gr\u{f6}\u{df}e\r\n",
             &html,
             true,
         ),
-        of(
+        sample(
             "smime",
             "Content-Type: multipart/signed; boundary=s\r\n",
             signed,
@@ -112,7 +112,7 @@ fn mails() -> Vec<(&'static str, String, bool)> {
 }
 
 /// Returns the decoded text that a mail client would display.
-fn read(message: &[u8]) -> Vec<String> {
+fn decoded_text(message: &[u8]) -> Vec<String> {
     let message = MessageParser::default().parse(message).unwrap();
     let mut found = vec![message.subject().unwrap_or_default().to_owned()];
     for part in &message.parts {
@@ -128,14 +128,14 @@ fn read(message: &[u8]) -> Vec<String> {
 }
 
 /// Verifies our leading DKIM signature and returns the message after it.
-pub async fn verified<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u8] {
+pub async fn verify_signature<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u8] {
     let message = AuthenticatedMessage::parse(&taken.body).unwrap();
     let signature = &message.dkim_headers[0].header;
     assert_eq!(signature.d, "shop.example");
     let hash = HashAlgorithm::from(signature.a);
     let mut bodies = message.body_hashes.iter();
-    let body = bodies.find(|(form, of, length, _)| {
-        *form == signature.cb && *of == hash && *length == signature.l
+    let body = bodies.find(|(form, sample, length, _)| {
+        *form == signature.cb && *sample == hash && *length == signature.l
     });
     assert_eq!(body.unwrap().3, signature.bh, "the body was changed");
     let fields = message.get_canonicalized_header().await.unwrap();
@@ -149,15 +149,15 @@ pub async fn verified<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u
 async fn every_mail_arrives_readable_with_valid_signatures() {
     let (mut world, key) = world().await;
     let mut sent = Vec::new();
-    for (number, (offer, eight_bit, utf8)) in OFFERS.into_iter().enumerate() {
+    for (number, (offer, eight_bit, utf8)) in EHLO_REPLIES.into_iter().enumerate() {
         let domain = format!("d{number}.test");
         let script = move |verb: &str, _: usize| match verb {
-            "EHLO" => say(offer),
+            "EHLO" => reply_with(offer),
             _ => Action::Normal,
         };
-        let remote = world.domain(&domain, script).await;
+        let remote = world.start_mx_host(&domain, script).await;
         for from in ["shop.example", "else.example"] {
-            for (name, text, sealed) in mails() {
+            for (name, text, sealed) in sample_messages() {
                 let text = text.replace("FROM", from);
                 let id = world
                     .queue
@@ -178,7 +178,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             }
         }
     }
-    let node = world.node(long_timeout_config(&world)).await;
+    let node = world.start_node(long_timeout_config(&world)).await;
     for (remote, (eight_bit, utf8), id, from, name, text, sealed) in sent {
         let results = world.queue.results(id, 0).await;
         let case = format!("{name} from {from}, 8BITMIME {eight_bit}, SMTPUTF8 {utf8}");
@@ -192,22 +192,23 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             let text = String::from_utf8_lossy(&taken.body);
             marks.iter().all(|mark| text.contains(mark))
         };
-        let taken = remote.taken().into_iter().find(is_it).expect(&case);
+        let taken = remote.accepted().into_iter().find(is_it).expect(&case);
         let is_ours = from == "shop.example";
         let after = match is_ours {
-            true => verified(&taken, &key).await,
+            true => verify_signature(&taken, &key).await,
             false => &taken.body[..],
         };
         let is_long = name == "lines";
         if sealed || text.is_ascii() || !is_ours && !is_long && utf8 {
             assert!(after == text.as_bytes(), "{case}: octets were changed");
         } else {
-            assert_eq!(read(after), read(text.as_bytes()), "{case}");
+            assert_eq!(decoded_text(after), decoded_text(text.as_bytes()), "{case}");
             assert!(after.is_ascii() || !is_ours && eight_bit, "{case}");
             let longest = after.split(|b| *b == b'\n').map(<[u8]>::len).max();
             assert!(longest <= Some(LINE_BYTES_MAX + 1), "{case}");
         }
-        // The SIZE and BODY parameters match the message.
+        // Check that the SIZE and BODY parameters of the MAIL command match the message that was
+        // sent.
         assert!(
             taken.mail.contains(&format!(" SIZE={}", taken.body.len())),
             "{case}: {}",
@@ -226,10 +227,10 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
 
 /// A large message is converted as a stream and signed in its converted form.
 #[tokio::test]
-async fn forty_megabytes_are_converted_on_the_way() {
+async fn large_message_is_converted_while_streaming() {
     let (mut world, key) = world().await;
-    let remote = world.domain("a.test", |verb, _| match verb {
-        "EHLO" => say(OFFERS[0].0),
+    let remote = world.start_mx_host("a.test", |verb, _| match verb {
+        "EHLO" => reply_with(EHLO_REPLIES[0].0),
         _ => Action::Normal,
     });
     let remote = remote.await;
@@ -246,18 +247,18 @@ async fn forty_megabytes_are_converted_on_the_way() {
     );
     let ids = [text("shop.example", &body), ascii.clone()]
         .map(|text| world.queue.append("a.test", &["b"], text));
-    let node = world.node(long_timeout_config(&world)).await;
+    let node = world.start_node(long_timeout_config(&world)).await;
     for id in ids {
         let results = world.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
     node.shut_down().await;
     let (signed, plain): (Vec<_>, Vec<_>) = remote
-        .taken()
+        .accepted()
         .into_iter()
         .partition(|taken| taken.body.starts_with(b"DKIM"));
     assert!(plain[0].body == ascii, "octets were changed");
-    let after = verified(&signed[0], &key).await;
+    let after = verify_signature(&signed[0], &key).await;
     assert!(after.is_ascii());
     let message = MessageParser::default().parse(after).unwrap();
     assert!(
@@ -269,8 +270,8 @@ async fn forty_megabytes_are_converted_on_the_way() {
 #[tokio::test]
 async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
     let (mut world, _) = world().await;
-    let remote = world.domain("a.test", |verb, _| match verb {
-        "EHLO" => say(OFFERS[2].0),
+    let remote = world.start_mx_host("a.test", |verb, _| match verb {
+        "EHLO" => reply_with(EHLO_REPLIES[2].0),
         _ => Action::Normal,
     });
     let remote = remote.await;
@@ -285,12 +286,15 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
          --b\r\nContent-Type: multipart/signed; boundary=s\r\n\r\n{signed}\r\n--b--\r\n"
     );
     let id = world.queue.append("a.test", &["b"], text.clone());
-    let node = world.node(long_timeout_config(&world)).await;
+    let node = world.start_node(long_timeout_config(&world)).await;
     let results = world.queue.results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     node.shut_down().await;
-    let after = remote.taken().remove(0).body;
-    assert!(read(&after) == read(text.as_bytes()), "a text was changed");
+    let after = remote.accepted().remove(0).body;
+    assert!(
+        decoded_text(&after) == decoded_text(text.as_bytes()),
+        "a text was changed"
+    );
     let kept = memchr::memmem::find(&after, signed.as_bytes());
     assert!(kept.is_some(), "the signed part was changed");
     let lines = after.split(|b| *b == b'\n');
@@ -298,33 +302,34 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
     assert_eq!(long.count(), 1, "only the signed line stays long");
 }
 
-/// SMTPUTF8 does not cover legacy character sets.
+/// A header in a legacy character set is converted even if the host supports SMTPUTF8, which covers
+/// only UTF-8.
 #[tokio::test]
 async fn non_utf8_header_is_always_converted() {
     let (mut world, _) = world().await;
     let script = |verb: &str, _: usize| match verb {
-        "EHLO" => say(OFFERS[2].0),
+        "EHLO" => reply_with(EHLO_REPLIES[2].0),
         _ => Action::Normal,
     };
-    let remote = world.domain("a.test", script).await;
+    let remote = world.start_mx_host("a.test", script).await;
     let text = b"Received: by x\r\nFrom: a@else.example\r\nSubject: Gr\xf6\xdfe\r\n\r\nx\r\n";
     let id = world.queue.append("a.test", &["b"], &text[..]);
-    let node = world.node(long_timeout_config(&world)).await;
+    let node = world.start_node(long_timeout_config(&world)).await;
     world.queue.results(id, 0).await;
     node.shut_down().await;
-    let taken = remote.taken().remove(0);
-    assert_eq!(read(&taken.body)[0], "Gr\u{f6}\u{df}e");
+    let taken = remote.accepted().remove(0);
+    assert_eq!(decoded_text(&taken.body)[0], "Gr\u{f6}\u{df}e");
 }
 
 /// Unlike a header field, an envelope address cannot be converted.
 #[tokio::test]
 async fn non_ascii_recipient_bounces_without_smtputf8() {
     let (mut world, _) = world().await;
-    world.domain("a.test", |_, _| Action::Normal).await;
+    world.start_mx_host("a.test", |_, _| Action::Normal).await;
     let text = "From: J\u{fc}rgen <j\u{fc}rgen@shop.example>\r\n\r\nx\r\n";
     let to_ascii = world.queue.append("a.test", &["b"], text);
     let to_utf8 = world.queue.append("a.test", &["j\u{fc}rgen"], text);
-    let node = world.node(long_timeout_config(&world)).await;
+    let node = world.start_node(long_timeout_config(&world)).await;
     let results = world.queue.results(to_ascii, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     let results = world.queue.results(to_utf8, 0).await;

@@ -1,5 +1,5 @@
-//! The lease protocol over real streams: fences, broken streams, and what a restart finds in the
-//! journal.
+//! Tests the lease protocol over real streams: stopping when the queue is unreachable, reconnecting
+//! broken streams, and replaying the journal after a restart.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::support::remote::Action;
 use crate::support::{TestEnv, eventually};
 
 /// Asserts that both recipients of a message were settled as ambiguous deferrals.
-async fn assert_ambiguous(world: &TestEnv, message: Ulid) {
-    let results = world.queue.results(message, 0).await;
+async fn assert_ambiguous(env: &TestEnv, message: Ulid) {
+    let results = env.queue.results(message, 0).await;
     let got: Vec<_> = results
         .iter()
         .map(|result| (result.recipient, result.verdict(), result.ambiguous))
@@ -24,11 +24,11 @@ async fn assert_ambiguous(world: &TestEnv, message: Ulid) {
 
 #[tokio::test]
 async fn fenced_node_sends_no_final_dot() {
-    let mut world = TestEnv::new().await;
-    // The reply to DATA comes after the fence.
+    let mut env = TestEnv::new().await;
+    // Delay the reply to DATA until after the node's lease session has timed out.
     let late = Duration::from_millis(900);
-    let remote = world
-        .domain("d.test", move |verb, _| {
+    let remote = env
+        .start_mx_host("d.test", move |verb, _| {
             if verb == "DATA" {
                 Action::Late(late)
             } else {
@@ -36,24 +36,18 @@ async fn fenced_node_sends_no_final_dot() {
             }
         })
         .await;
-    let mut config = world.config();
+    let mut config = env.config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(500));
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(5);
     }
-    let node = world.node(config).await;
-    let id = world.queue.append("d.test", &["a"], "x\r\n");
+    let node = env.start_node(config).await;
+    let id = env.queue.append("d.test", &["a"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 1).then_some(())).await;
-    world.queue.state.lock().ignores_sessions = true;
+    env.queue.state.lock().ignores_sessions = true;
     eventually("handed back", || {
-        world
-            .queue
-            .state
-            .lock()
-            .released
-            .contains(&id)
-            .then_some(())
+        env.queue.state.lock().released.contains(&id).then_some(())
     })
     .await;
     assert_eq!(remote.count("DOT"), 0);
@@ -61,17 +55,17 @@ async fn fenced_node_sends_no_final_dot() {
         !*node.ready.borrow(),
         "a node without lease sessions is not ready"
     );
-    assert!(world.queue.state.lock().settled.is_empty());
+    assert!(env.queue.state.lock().settled.is_empty());
     node.shut_down().await;
-    assert!(remote.taken().is_empty());
+    assert!(remote.accepted().is_empty());
 }
 
 #[tokio::test]
 async fn broken_stream_reattaches_with_leased_items() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let late = Duration::from_millis(300);
-    let remote = world
-        .domain("d.test", move |verb, _| {
+    let remote = env
+        .start_mx_host("d.test", move |verb, _| {
             if verb == "DOT" {
                 Action::Late(late)
             } else {
@@ -79,12 +73,12 @@ async fn broken_stream_reattaches_with_leased_items() {
             }
         })
         .await;
-    let node = world.node(world.config()).await;
-    let id = world.queue.append("d.test", &["a"], "x\r\n");
+    let node = env.start_node(env.config()).await;
+    let id = env.queue.append("d.test", &["a"], "x\r\n");
     eventually("past the dot", || (remote.count("DOT") == 1).then_some(())).await;
-    world.queue.break_stream();
+    env.queue.break_stream();
     let again = eventually("reattached", || {
-        world.queue.state.lock().reattached.first().cloned()
+        env.queue.state.lock().reattached.first().cloned()
     })
     .await;
     let held: Vec<_> = again
@@ -97,17 +91,18 @@ async fn broken_stream_reattaches_with_leased_items() {
         [(bytes::Bytes::copy_from_slice(&id.to_bytes()), true)]
     );
     assert_eq!(
-        world.queue.results(id, 0).await[0].verdict(),
+        env.queue.results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    // The new stream has credit of its own.
-    let id = world.queue.append("d.test", &["a"], "x\r\n");
+    // A further message is delivered, which shows that the new stream has its own flow-control
+    // credit.
+    let id = env.queue.append("d.test", &["a"], "x\r\n");
     assert_eq!(
-        world.queue.results(id, 0).await[0].verdict(),
+        env.queue.results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
     assert_eq!(
-        world.queue.state.lock().opens.len(),
+        env.queue.state.lock().opens.len(),
         1,
         "the lease session is the same"
     );
@@ -116,10 +111,10 @@ async fn broken_stream_reattaches_with_leased_items() {
 
 #[tokio::test]
 async fn restarted_node_settles_journal_first() {
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Normal).await;
-    let silent = world
-        .domain("silent.test", |verb, _| {
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    let silent = env
+        .start_mx_host("silent.test", |verb, _| {
             if verb == "DOT" {
                 Action::Hang
             } else {
@@ -127,40 +122,40 @@ async fn restarted_node_settles_journal_first() {
             }
         })
         .await;
-    let mut config = world.config();
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.final_reply_timeout = Duration::from_secs(60);
     }
-    let node = world.node(config.clone()).await;
-    world.queue.state.lock().ignores_settles = true;
-    let delivered = world.queue.append("d.test", &["a"], "x\r\n");
-    let unknown = world.queue.append("silent.test", &["a", "b"], "x\r\n");
+    let node = env.start_node(config.clone()).await;
+    env.queue.state.lock().ignores_settles = true;
+    let delivered = env.queue.append("d.test", &["a"], "x\r\n");
+    let unknown = env.queue.append("silent.test", &["a", "b"], "x\r\n");
     eventually("sent", || {
-        (remote.taken().len() == 1 && silent.count("DOT") == 1).then_some(())
+        (remote.accepted().len() == 1 && silent.count("DOT") == 1).then_some(())
     })
     .await;
-    // The first message's result is journaled as soon as it arrives.
+    // Give the node time to write the first message's result to its journal.
     tokio::time::sleep(Duration::from_millis(100)).await;
     // Simulate a crash: only the node's files survive.
-    let data = world.dir.path().join("data-after");
+    let data = env.dir.path().join("data-after");
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
-    world.queue.state.lock().ignores_settles = false;
+    env.queue.state.lock().ignores_settles = false;
 
-    let again = world
-        .node(delivery::Config {
+    let again = env
+        .start_node(delivery::Config {
             data_dir: data,
             ..config
         })
         .await;
     assert_eq!(
-        world.queue.results(delivered, 0).await[0].verdict(),
+        env.queue.results(delivered, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    assert_ambiguous(&world, unknown).await;
+    assert_ambiguous(&env, unknown).await;
     {
-        let state = world.queue.state.lock();
+        let state = env.queue.state.lock();
         let open = state.opens.last().unwrap();
         let held: Vec<_> = open
             .holding
@@ -173,7 +168,7 @@ async fn restarted_node_settles_journal_first() {
             "what is settled is not claimed"
         );
     }
-    assert_eq!(remote.taken().len(), 1, "nothing is sent twice");
+    assert_eq!(remote.accepted().len(), 1, "nothing is sent twice");
     again.shut_down().await;
 }
 
@@ -181,28 +176,28 @@ async fn restarted_node_settles_journal_first() {
 /// another node would resend it immediately.
 #[tokio::test]
 async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
-    let mut world = TestEnv::new().await;
-    let silent = world
-        .domain("silent.test", |verb, _| match verb {
+    let mut env = TestEnv::new().await;
+    let silent = env
+        .start_mx_host("silent.test", |verb, _| match verb {
             "DOT" => Action::Hang,
             _ => Action::Normal,
         })
         .await;
-    let before_dot = world
-        .domain("slow.test", |verb, _| match verb {
+    let before_dot = env
+        .start_mx_host("slow.test", |verb, _| match verb {
             "DATA" => Action::Hang,
             _ => Action::Normal,
         })
         .await;
-    let mut config = world.config();
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
         settings.final_reply_timeout = Duration::from_secs(60);
-        settings.drain = Duration::from_millis(300);
+        settings.drain_timeout = Duration::from_millis(300);
     }
-    let node = world.node(config).await;
-    let unknown = world.queue.append("silent.test", &["a", "b"], "x\r\n");
-    let unsent = world.queue.append("slow.test", &["a"], "x\r\n");
+    let node = env.start_node(config).await;
+    let unknown = env.queue.append("silent.test", &["a", "b"], "x\r\n");
+    let unsent = env.queue.append("slow.test", &["a"], "x\r\n");
     eventually("begun", || {
         (silent.count("DOT") == 1 && before_dot.count("DATA") == 1).then_some(())
     })
@@ -213,19 +208,19 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
         left.elapsed() < Duration::from_secs(10),
         "it waits for the answers of the queue, not of the hosts"
     );
-    assert_ambiguous(&world, unknown).await;
-    let state = world.queue.state.lock();
+    assert_ambiguous(&env, unknown).await;
+    let state = env.queue.state.lock();
     assert_eq!(state.settled.len(), 1);
     assert_eq!(state.released, [unsent]);
 }
 
-/// Hints for thousands of destinations must not overflow a new stream. It would be reopened forever
-/// and no keepalive would get through.
+/// Flow-control hints for thousands of destinations must not overflow a new lease stream. Otherwise
+/// the stream would be reopened forever and no keepalive would get through.
 #[tokio::test]
 async fn reconnect_succeeds_with_thousands_of_hints() {
     const DESTINATIONS: usize = 2_000;
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("shop.test", |_, _| Action::Normal).await;
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("shop.test", |_, _| Action::Normal).await;
     let declared = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -237,42 +232,42 @@ kind: DeliveryPool
 metadata: {name: out, namespace: t}
 spec: {egress: {smartHost: {host: gone.test}}}
 ";
-    world.catalog = resource::load_dir(vec![("t.yaml".into(), declared.into())]).unwrap();
-    let mut config = world.config();
+    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared.into())]).unwrap();
+    let mut config = env.config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(200), Duration::from_secs(3));
-    let node = world.node(config).await;
-    let backoff_hints = || world.queue.state.lock().busy.len();
-    // The smart host is marked down after a few attempts. Every later destination then gets a
-    // backoff hint.
+    let node = env.start_node(config).await;
+    let backoff_hints = || env.queue.state.lock().busy.len();
+    // Send mail until the unreachable smart host is in backoff. After that, the node reports a
+    // backoff to the queue for every new destination.
     while backoff_hints() == 0 {
-        let id = world.queue.append("first.test", &["a"], "x\r\n");
-        world.queue.results(id, 0).await;
+        let id = env.queue.append("first.test", &["a"], "x\r\n");
+        env.queue.results(id, 0).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for number in 0..DESTINATIONS {
         let domain = format!("d{number}.test");
-        world.queue.append(&domain, &["a"], "x\r\n");
+        env.queue.append(&domain, &["a"], "x\r\n");
     }
     eventually("told", || (backoff_hints() >= DESTINATIONS).then_some(())).await;
     let before = backoff_hints();
-    world.queue.break_stream();
+    env.queue.break_stream();
     eventually("told again", || {
         (backoff_hints() >= before + DESTINATIONS).then_some(())
     })
     .await;
-    // Wait longer than the fence timeout to show that keepalives still flow.
+    // Wait longer than `fence_after` to show that keepalives still get through.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(*node.ready.borrow());
     {
-        let state = world.queue.state.lock();
+        let state = env.queue.state.lock();
         assert_eq!((state.opens.len(), state.reattached.len()), (1, 1));
     }
-    let id = world.queue.append("shop.test", &["a"], "x\r\n");
+    let id = env.queue.append("shop.test", &["a"], "x\r\n");
     assert_eq!(
-        world.queue.results(id, 0).await[0].verdict(),
+        env.queue.results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    assert_eq!(remote.taken().len(), 1);
+    assert_eq!(remote.accepted().len(), 1);
     node.shut_down().await;
 }

@@ -4,23 +4,23 @@ use message::AddressDetail;
 
 use crate::support::TestEnv;
 use crate::support::log::LogCapture;
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 
 /// Redaction must cover the warning as well as the per-recipient result line.
 #[tokio::test]
 async fn addresses_are_redacted_from_all_log_lines() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let (lines, _log) = LogCapture::begin();
     let refuse = |verb: &str, _: usize| match verb {
-        "RCPT" => say("554 5.7.1 <bob@d.test>: your IP is blocked, write to bob yourself"),
+        "RCPT" => reply_with("554 5.7.1 <bob@d.test>: your IP is blocked, write to bob yourself"),
         _ => Action::Normal,
     };
-    world.domain("d.test", refuse).await;
-    let mut config = world.config();
+    env.start_mx_host("d.test", refuse).await;
+    let mut config = env.config();
     config.log_addresses = Some(AddressDetail::None);
-    let node = world.node(config).await;
-    let id = world.queue.append("d.test", &["bob"], "x\r\n");
-    world.queue.results(id, 0).await;
+    let node = env.start_node(config).await;
+    let id = env.queue.append("d.test", &["bob"], "x\r\n");
+    env.queue.results(id, 0).await;
     node.shut_down().await;
     let log = lines.text();
     let redacted = "<*>: your IP is blocked, write to * yourself";

@@ -7,79 +7,79 @@ use dns::AddressAnswer;
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, Remote, say};
+use crate::support::remote::{Action, FakeSmtpServer, reply_with};
 
 /// Creates MX records for `domain`, with `mx0` most preferred. Returns the host names.
-fn records(world: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
+fn create_mx_records(env: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
     let names: Vec<_> = (0..hosts).map(|n| format!("mx{n}.{domain}")).collect();
     let records: Vec<_> = (1..).zip(names.iter().map(String::as_str)).collect();
-    world.mx(domain, &records);
+    env.set_mx(domain, &records);
     names
 }
 
 /// Makes all hosts but the last perform `action` at `verb`. The last one behaves normally.
 async fn bad_hosts_then_good(
-    world: &mut TestEnv,
+    env: &mut TestEnv,
     names: &[String],
     verb: &'static str,
     action: Action,
-) -> [Remote; 2] {
+) -> [FakeSmtpServer; 2] {
     let (last, names) = names.split_last().unwrap();
     let script = move |at: &str, _: usize| match at == verb {
         true => action.clone(),
         false => Action::Normal,
     };
-    let bad = world.remote(&names[0], script).await;
+    let bad = env.start_host(&names[0], script).await;
     for name in names {
         let at = AddressAnswer::Found(vec![bad.address.ip()]);
-        world.dns.set_addresses(name, at);
+        env.dns.set_addresses(name, at);
     }
-    let good = world.remote(last, |_, _| Action::Normal).await;
+    let good = env.start_host(last, |_, _| Action::Normal).await;
     [bad, good]
 }
 
 /// The EHLO reply of a host with a 14-byte size limit.
-const SMALL: &str = "250-remote.test\r\n250 SIZE 14";
+const EHLO_WITH_SMALL_SIZE_LIMIT: &str = "250-remote.test\r\n250 SIZE 14";
 
-/// Sends a longer message.
-async fn send(world: &TestEnv, domain: &str) -> RecipientResult {
-    let id = world.queue.append(domain, &["a"], "Subject: long\r\n\r\n");
-    world.queue.results(id, 0).await.remove(0)
+/// Sends a message of more than 14 bytes to `domain` and returns its result.
+async fn send(env: &TestEnv, domain: &str) -> RecipientResult {
+    let id = env.queue.append(domain, &["a"], "Subject: long\r\n\r\n");
+    env.queue.results(id, 0).await.remove(0)
 }
 
 #[tokio::test]
-async fn the_many_addresses_of_the_best_host_do_not_hide_the_next_one() {
-    let mut world = TestEnv::new().await;
-    let names = records(&world, "d.test", 2);
-    let good = world.remote(&names[1], |_, _| Action::Normal).await;
-    // Nobody listens there.
-    let dark = (1..=8).map(|last| IpAddr::from([127, 0, 1, last]));
-    let dark = AddressAnswer::Found(dark.collect());
-    world.dns.set_addresses(&names[0], dark);
-    let node = world.node(world.config()).await;
-    let result = send(&world, "d.test").await;
+async fn second_host_is_tried_despite_many_addresses_of_first() {
+    let mut env = TestEnv::new().await;
+    let names = create_mx_records(&env, "d.test", 2);
+    let good = env.start_host(&names[1], |_, _| Action::Normal).await;
+    // Give the preferred host eight addresses on which nothing listens.
+    let unreachable = (1..=8).map(|last| IpAddr::from([127, 0, 1, last]));
+    let unreachable = AddressAnswer::Found(unreachable.collect());
+    env.dns.set_addresses(&names[0], unreachable);
+    let node = env.start_node(env.config()).await;
+    let result = send(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    assert_eq!(good.taken().len(), 1);
+    assert_eq!(good.accepted().len(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
-async fn names_without_an_address_do_not_hide_a_host_behind_them() {
-    let mut world = TestEnv::new().await;
-    let names = records(&world, "d.test", 9);
-    let good = world.remote(&names[8], |_, _| Action::Normal).await;
+async fn hosts_without_addresses_are_skipped() {
+    let mut env = TestEnv::new().await;
+    let names = create_mx_records(&env, "d.test", 9);
+    let good = env.start_host(&names[8], |_, _| Action::Normal).await;
     // If there are too many hosts to look up, the mail is deferred.
-    records(&world, "many.test", 100);
-    records(&world, "none.test", 9);
-    let node = world.node(world.config()).await;
-    let result = send(&world, "d.test").await;
+    create_mx_records(&env, "many.test", 100);
+    create_mx_records(&env, "none.test", 9);
+    let node = env.start_node(env.config()).await;
+    let result = send(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    assert_eq!(good.taken().len(), 1);
+    assert_eq!(good.accepted().len(), 1);
     for (domain, verdict, enhanced) in [
         ("many.test", Verdict::Deferred, "4.4.4"),
         ("none.test", Verdict::Failed, "5.4.4"),
     ] {
-        let result = send(&world, domain).await;
+        let result = send(&env, domain).await;
         assert_eq!(result.verdict(), verdict, "{result:?}");
         assert_eq!(result.enhanced, enhanced, "{domain}");
     }
@@ -89,19 +89,19 @@ async fn names_without_an_address_do_not_hide_a_host_behind_them() {
 /// The ninth host would accept the message, but does not fit in the route.
 #[tokio::test]
 async fn rejection_defers_while_a_host_is_untried() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = Vec::new();
     for (domain, verb, line, enhanced) in [
-        ("lacks.test", "EHLO", SMALL, "4.3.4"),
+        ("lacks.test", "EHLO", EHLO_WITH_SMALL_SIZE_LIMIT, "4.3.4"),
         ("greets.test", "CONNECT", "554 no mail here", "4.3.2"),
     ] {
-        let names = records(&world, domain, 9);
-        let remotes = bad_hosts_then_good(&mut world, &names, verb, say(line)).await;
+        let names = create_mx_records(&env, domain, 9);
+        let remotes = bad_hosts_then_good(&mut env, &names, verb, reply_with(line)).await;
         cases.push((domain, enhanced, remotes));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (domain, enhanced, [bad, good]) in cases {
-        let result = send(&world, domain).await;
+        let result = send(&env, domain).await;
         assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
         assert_eq!(result.enhanced, enhanced, "{domain}");
         assert_eq!((bad.count("CONNECT"), good.count("CONNECT")), (8, 0));
@@ -112,13 +112,19 @@ async fn rejection_defers_while_a_host_is_untried() {
 /// A message does not bounce while another host's address lookup is failing.
 #[tokio::test]
 async fn size_limit_defers_while_another_host_lookup_fails() {
-    let mut world = TestEnv::new().await;
-    let names = records(&world, "d.test", 2);
-    bad_hosts_then_good(&mut world, &names, "EHLO", say(SMALL)).await;
+    let mut env = TestEnv::new().await;
+    let names = create_mx_records(&env, "d.test", 2);
+    bad_hosts_then_good(
+        &mut env,
+        &names,
+        "EHLO",
+        reply_with(EHLO_WITH_SMALL_SIZE_LIMIT),
+    )
+    .await;
     let unknown = AddressAnswer::TempFail("SERVFAIL".into());
-    world.dns.set_addresses(&names[1], unknown);
-    let node = world.node(world.config()).await;
-    let result = send(&world, "d.test").await;
+    env.dns.set_addresses(&names[1], unknown);
+    let node = env.start_node(env.config()).await;
+    let result = send(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert_eq!(result.enhanced, "4.3.4");
     node.shut_down().await;

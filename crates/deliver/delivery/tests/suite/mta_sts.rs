@@ -6,32 +6,33 @@ use net::tls::TlsClients;
 use resource::MtaSts;
 
 use crate::support::chains::Ca;
-use crate::support::policies::Expected::{Clear, Secured, Waits};
+use crate::support::policies::ExpectedDelivery::{Clear, DeliveredOverTls, Waits};
 use crate::support::policies::{TlsPolicyEnv, ok_response, policy};
-use crate::support::remote::{Action, Remote, say};
+use crate::support::remote::{Action, FakeSmtpServer, reply_with};
 
-const FORBIDS: &str = "the domain's MTA-STS policy forbids delivery to this host: ";
-const ENFORCED: &str = "certificate checked, MTA-STS enforce";
+const STS_ERROR_PREFIX: &str = "the domain's MTA-STS policy forbids delivery to this host: ";
+const ENFORCED_TLS_DESCRIPTION: &str = "certificate checked, MTA-STS enforce";
 
 #[tokio::test]
-async fn the_mode_the_patterns_and_the_certificate_decide() {
-    let mut all = TlsPolicyEnv::new().await;
-    let (ca, other) = (&all.ca, Ca::new("unknown"));
-    // The domain's label, its mode and pattern, the chain of `mx.LABEL.test`, and the outcome.
+async fn policy_mode_patterns_and_certificate_determine_outcome() {
+    let mut env = TlsPolicyEnv::new().await;
+    let (ca, other) = (&env.ca, Ca::new("unknown"));
+    // Each case has the domain's label, the policy's mode and MX pattern, the certificate chain of
+    // `mx.LABEL.test`, and the expected outcome.
     let situations = [
         (
             "good",
             "enforce",
             "mx.good.test",
             Some(ca.issue("mx.good.test")),
-            Secured(ENFORCED),
+            DeliveredOverTls(ENFORCED_TLS_DESCRIPTION),
         ),
         (
             "wild",
             "enforce",
             "*.wild.test",
             Some(ca.issue("*.wild.test")),
-            Secured(ENFORCED),
+            DeliveredOverTls(ENFORCED_TLS_DESCRIPTION),
         ),
         (
             "deep",
@@ -55,56 +56,56 @@ async fn the_mode_the_patterns_and_the_certificate_decide() {
             "enforce",
             "mx.clear.test",
             None,
-            Waits("4.7.4", &[FORBIDS, "does not offer STARTTLS"]),
+            Waits("4.7.4", &[STS_ERROR_PREFIX, "does not offer STARTTLS"]),
         ),
         (
             "name",
             "enforce",
             "mx.name.test",
             Some(ca.issue("name.test")),
-            Waits("4.7.5", &[FORBIDS, "not for mx.name.test"]),
+            Waits("4.7.5", &[STS_ERROR_PREFIX, "not for mx.name.test"]),
         ),
         (
             "old",
             "enforce",
             "mx.old.test",
-            Some(ca.expired("mx.old.test")),
-            Waits("4.7.5", &[FORBIDS, "expired"]),
+            Some(ca.issue_expired("mx.old.test")),
+            Waits("4.7.5", &[STS_ERROR_PREFIX, "expired"]),
         ),
         (
             "issuer",
             "enforce",
             "mx.issuer.test",
             Some(other.issue("mx.issuer.test")),
-            Waits("4.7.5", &[FORBIDS, "which is not known"]),
+            Waits("4.7.5", &[STS_ERROR_PREFIX, "which is not known"]),
         ),
         (
             "copy",
             "enforce",
             "mx.copy.test",
             Some(ca.issue("mx.copy.test").with_wrong_key()),
-            Waits("4.7.5", &[FORBIDS]),
+            Waits("4.7.5", &[STS_ERROR_PREFIX]),
         ),
         (
             "t-good",
             "testing",
             "mx.t-good.test",
             Some(ca.issue("mx.t-good.test")),
-            Secured("not checked, MTA-STS testing"),
+            DeliveredOverTls("not checked, MTA-STS testing"),
         ),
         (
             "t-issuer",
             "testing",
             "mx.t-issuer.test",
             Some(other.issue("mx.t-issuer.test")),
-            Secured("MTA-STS testing would fail: certificate not valid"),
+            DeliveredOverTls("MTA-STS testing would fail: certificate not valid"),
         ),
         (
             "t-unlisted",
             "testing",
             "else.test",
             Some(ca.issue("mx.t-unlisted.test")),
-            Secured("MTA-STS testing would fail: host not listed"),
+            DeliveredOverTls("MTA-STS testing would fail: host not listed"),
         ),
         (
             "t-clear",
@@ -115,13 +116,13 @@ async fn the_mode_the_patterns_and_the_certificate_decide() {
         ),
         ("none", "none", "else.test", None, Clear("taken")),
     ];
-    let node = all.world.node(all.config()).await;
+    let node = env.base.start_node(env.config()).await;
     for (label, mode, pattern, chain, expected) in situations {
         let (domain, host) = (format!("{label}.test"), format!("mx.{label}.test"));
-        all.world.mx(&domain, &[(10, &host)]);
-        all.publish(&domain, mode, pattern).await;
-        let remote = all.host(&host, chain.as_ref()).await;
-        let result = all.send(&domain).await;
+        env.base.set_mx(&domain, &[(10, &host)]);
+        env.publish_policy(&domain, mode, pattern).await;
+        let remote = env.start_host(&host, chain.as_ref()).await;
+        let result = env.send(&domain).await;
         expected.check(label, &result, &remote);
         assert!(!result.text.contains("tls: Encrypted"), "{result:?}");
     }
@@ -130,20 +131,20 @@ async fn the_mode_the_patterns_and_the_certificate_decide() {
 
 #[tokio::test]
 async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
-    let mut all = TlsPolicyEnv::new().await;
-    let node = all.world.node(all.config()).await;
+    let mut env = TlsPolicyEnv::new().await;
+    let node = env.base.start_node(env.config()).await;
     let tricks = [
-        ("CONNECT", say("554 5.7.1 go away")),
-        ("EHLO", say("502 5.5.1 say HELO")),
-        ("STARTTLS", say("454 4.7.0 not now")),
-        ("STARTTLS", say("554 5.7.0 never")),
+        ("CONNECT", reply_with("554 5.7.1 go away")),
+        ("EHLO", reply_with("502 5.5.1 say HELO")),
+        ("STARTTLS", reply_with("454 4.7.0 not now")),
+        ("STARTTLS", reply_with("554 5.7.0 never")),
         ("STARTTLS", Action::Disconnect),
         ("TLS", Action::Disconnect),
     ];
     for (n, (at, what)) in tricks.into_iter().enumerate() {
         let (domain, host) = (format!("d{n}.test"), format!("mx.d{n}.test"));
-        all.world.mx(&domain, &[(10, &host)]);
-        all.publish(&domain, "enforce", &host).await;
+        env.base.set_mx(&domain, &[(10, &host)]);
+        env.publish_policy(&domain, "enforce", &host).await;
         let script = move |verb: &str, _| {
             if verb == at {
                 what.clone()
@@ -151,15 +152,21 @@ async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
                 Action::Normal
             }
         };
-        let acceptor = Some(all.ca.issue(&host).acceptor());
-        let remote = Remote::with(all.world.address(&host), acceptor, script).await;
-        let result = all.send(&domain).await;
+        let acceptor = Some(env.ca.issue(&host).acceptor());
+        let remote =
+            FakeSmtpServer::start_with_tls(env.base.allocate_address(&host), acceptor, script)
+                .await;
+        let result = env.send(&domain).await;
         assert_eq!(
             result.verdict(),
             proto::v1::Verdict::Deferred,
             "{n}: {result:?}"
         );
-        assert_eq!(result.text.starts_with(FORBIDS), n > 0, "{n}: {result:?}");
+        assert_eq!(
+            result.text.starts_with(STS_ERROR_PREFIX),
+            n > 0,
+            "{n}: {result:?}"
+        );
         assert_eq!(remote.count("MAIL"), 0, "{n}");
     }
     node.shut_down().await;
@@ -167,21 +174,21 @@ async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
 
 #[tokio::test]
 async fn hosts_failing_the_policy_are_skipped() {
-    let mut all = TlsPolicyEnv::new().await;
-    all.world.mx(
+    let mut env = TlsPolicyEnv::new().await;
+    env.base.set_mx(
         "a.test",
         &[(1, "forged.test"), (2, "one.a.test"), (3, "two.a.test")],
     );
-    all.publish("a.test", "enforce", "*.a.test").await;
-    let forged = all
-        .host("forged.test", Some(&all.ca.issue("forged.test")))
+    env.publish_policy("a.test", "enforce", "*.a.test").await;
+    let forged = env
+        .start_host("forged.test", Some(&env.ca.issue("forged.test")))
         .await;
-    let clear = all.host("one.a.test", None).await;
-    let good = all
-        .host("two.a.test", Some(&all.ca.issue("two.a.test")))
+    let clear = env.start_host("one.a.test", None).await;
+    let good = env
+        .start_host("two.a.test", Some(&env.ca.issue("two.a.test")))
         .await;
-    let node = all.world.node(all.config()).await;
-    Secured(ENFORCED).check("a.test", &all.send("a.test").await, &good);
+    let node = env.base.start_node(env.config()).await;
+    DeliveredOverTls(ENFORCED_TLS_DESCRIPTION).check("a.test", &env.send("a.test").await, &good);
     assert_eq!(
         (
             forged.count("CONNECT"),
@@ -195,53 +202,64 @@ async fn hosts_failing_the_policy_are_skipped() {
 
 #[tokio::test]
 async fn ip_certificate_is_rejected_for_invalid_host_name() {
-    let mut all = TlsPolicyEnv::new().await;
-    // The pattern matches this name, and no certificate can have it.
-    all.world.mx("a.test", &[(10, "mx-.a.test")]);
-    all.publish("a.test", "enforce", "*.a.test").await;
-    let address = all.world.address("mx-.a.test");
-    let acceptor = all.ca.issue(&address.ip().to_string()).acceptor();
-    let remote = Remote::with(address, Some(acceptor), |_, _| Action::Normal).await;
-    let node = all.world.node(all.config()).await;
-    let waits = Waits("4.7.5", &[FORBIDS, "no certificate can have its name"]);
-    waits.check("a.test", &all.send("a.test").await, &remote);
+    let mut env = TlsPolicyEnv::new().await;
+    // The policy's pattern matches this host name, but the name is not valid in a certificate.
+    env.base.set_mx("a.test", &[(10, "mx-.a.test")]);
+    env.publish_policy("a.test", "enforce", "*.a.test").await;
+    let address = env.base.allocate_address("mx-.a.test");
+    let acceptor = env.ca.issue(&address.ip().to_string()).acceptor();
+    let remote =
+        FakeSmtpServer::start_with_tls(address, Some(acceptor), |_, _| Action::Normal).await;
+    let node = env.base.start_node(env.config()).await;
+    let waits = Waits(
+        "4.7.5",
+        &[STS_ERROR_PREFIX, "no certificate can have its name"],
+    );
+    waits.check("a.test", &env.send("a.test").await, &remote);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_domain_without_mx_records_has_its_policy_too() {
-    let mut all = TlsPolicyEnv::new().await;
-    all.publish("a.test", "enforce", "a.test").await;
-    let remote = all.host("a.test", None).await;
-    let node = all.world.node(all.config()).await;
-    Waits("4.7.4", &[FORBIDS]).check("a.test", &all.send("a.test").await, &remote);
+    let mut env = TlsPolicyEnv::new().await;
+    env.publish_policy("a.test", "enforce", "a.test").await;
+    let remote = env.start_host("a.test", None).await;
+    let node = env.base.start_node(env.config()).await;
+    Waits("4.7.4", &[STS_ERROR_PREFIX]).check("a.test", &env.send("a.test").await, &remote);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn policy_applies_only_to_its_announced_domain() {
-    let mut all = TlsPolicyEnv::new().await;
-    all.publish("parent.test", "enforce", "else.test").await;
-    let twice = all.publish("twice.test", "enforce", "else.test").await;
+    let mut env = TlsPolicyEnv::new().await;
+    env.publish_policy("parent.test", "enforce", "else.test")
+        .await;
+    let twice = env
+        .publish_policy("twice.test", "enforce", "else.test")
+        .await;
     let records = vec![b"v=STSv1; id=1".to_vec(), b"v=STSv1; id=2".to_vec()];
-    all.world
+    env.base
         .dns
         .set_txt("_mta-sts.twice.test", Answer::Found(records));
-    let failing = all.publish("failing.test", "enforce", "else.test").await;
-    all.world
+    let failing = env
+        .publish_policy("failing.test", "enforce", "else.test")
+        .await;
+    env.base
         .dns
         .set_txt("_mta-sts.failing.test", Answer::TempFail("SERVFAIL".into()));
-    let missing = all.publish("missing.test", "enforce", "else.test").await;
+    let missing = env
+        .publish_policy("missing.test", "enforce", "else.test")
+        .await;
     missing.set_response("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
-    let node = all.world.node(all.config()).await;
+    let node = env.base.start_node(env.config()).await;
     for domain in [
         "sub.parent.test",
         "twice.test",
         "failing.test",
         "missing.test",
     ] {
-        let remote = all.world.domain(domain, |_, _| Action::Normal).await;
-        Clear("taken").check(domain, &all.send(domain).await, &remote);
+        let remote = env.base.start_mx_host(domain, |_, _| Action::Normal).await;
+        Clear("taken").check(domain, &env.send(domain).await, &remote);
     }
     assert_eq!(
         [twice, failing, missing].map(|host| host.fetches()),
@@ -251,21 +269,24 @@ async fn policy_applies_only_to_its_announced_domain() {
 }
 
 #[tokio::test]
-async fn declared_targets_and_pools_without_mta_sts_ask_for_no_policy() {
+async fn no_policy_fetch_for_configured_targets_or_when_disabled() {
     for is_declared in [true, false] {
-        let mut all = TlsPolicyEnv::new().await;
-        let host = all.publish("a.test", "enforce", "else.test").await;
-        let remote = all.world.domain("a.test", |_, _| Action::Normal).await;
-        let mut config = all.config();
+        let mut env = TlsPolicyEnv::new().await;
+        let host = env.publish_policy("a.test", "enforce", "else.test").await;
+        let remote = env
+            .base
+            .start_mx_host("a.test", |_, _| Action::Normal)
+            .await;
+        let mut config = env.config();
         match is_declared {
-            true => all.world.declare(
+            true => env.base.load_manifests(
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: a}\n\
                  spec: {domain: a.test, inbound: {targets: [{host: mx.a.test, port: PORT}]}}\n",
             ),
             false => config.settings.as_mut().unwrap().mta_sts = MtaSts::Disabled,
         }
-        let node = all.world.node(config).await;
-        Clear("taken").check("a.test", &all.send("a.test").await, &remote);
+        let node = env.base.start_node(config).await;
+        Clear("taken").check("a.test", &env.send("a.test").await, &remote);
         assert_eq!(host.fetches(), 0);
         node.shut_down().await;
     }
@@ -273,11 +294,11 @@ async fn declared_targets_and_pools_without_mta_sts_ask_for_no_policy() {
 
 #[tokio::test]
 async fn policy_fetch_rejects_invalid_responses() {
-    let mut all = TlsPolicyEnv::new().await;
-    let tls = TlsClients::new(all.config().tls_ca.as_deref()).unwrap();
-    let (resolver, port) = (Resolver::scripted(all.world.dns.clone()), all.world.port);
+    let mut env = TlsPolicyEnv::new().await;
+    let tls = TlsClients::new(env.config().tls_ca.as_deref()).unwrap();
+    let (resolver, port) = (Resolver::scripted(env.base.dns.clone()), env.base.port);
     let direct = net::http::Proxies::default();
-    let host = all.publish("a.test", "enforce", "mx.a.test").await;
+    let host = env.publish_policy("a.test", "enforce", "mx.a.test").await;
     let found = fetch("a.test", &resolver, &direct, &tls, port)
         .await
         .unwrap();
@@ -291,7 +312,8 @@ async fn policy_fetch_rejects_invalid_responses() {
     let text = policy("enforce", "mx.a.test");
     let good = ok_response(&text);
     let moved = "301 Moved\r\nLocation: https://mta-sts.a.test/other";
-    // The response, whether the error is permanent, and part of its text.
+    // Each case has the HTTP response, whether the error is permanent, and a substring of the error
+    // message.
     let answers = [
         (good.replace("200 OK", moved), true, "redirect"),
         (good.replace("200 OK", "404 Not Found"), true, "404"),
@@ -307,22 +329,22 @@ async fn policy_fetch_rejects_invalid_responses() {
         ("220 mail\r\n".to_owned(), true, "not HTTP"),
         (String::new(), false, "without an answer"),
     ];
-    for (n, (answer, lasts, part)) in answers.into_iter().enumerate() {
+    for (n, (answer, is_permanent, part)) in answers.into_iter().enumerate() {
         host.set_response(&answer);
         let error = fetch("a.test", &resolver, &direct, &tls, port)
             .await
             .unwrap_err();
-        assert_eq!(!error.is_temporary(), lasts, "{error:?}");
+        assert_eq!(!error.is_temporary(), is_permanent, "{error:?}");
         assert!(error.to_string().contains(part), "{error:?}");
         assert_eq!(host.fetches(), n + 2);
     }
     let chains = [
-        ("b.test", all.ca.issue("b.test")),
-        ("c.test", all.ca.expired("mta-sts.c.test")),
+        ("b.test", env.ca.issue("b.test")),
+        ("c.test", env.ca.issue_expired("mta-sts.c.test")),
         ("d.test", Ca::new("unknown").issue("mta-sts.d.test")),
     ];
     for (domain, chain) in chains {
-        let host = all.policy_host(domain, &chain, &good).await;
+        let host = env.policy_host(domain, &chain, &good).await;
         let error = fetch(domain, &resolver, &direct, &tls, port)
             .await
             .unwrap_err();

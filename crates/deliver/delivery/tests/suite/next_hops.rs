@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 use crate::support::{SHORT_REPLY_TIMEOUT, TestEnv};
 
 /// Summarizes a result: verdict, `?` if ambiguous, `-` if no host was offered the mail, and the
@@ -24,29 +24,30 @@ fn summarize(result: &RecipientResult) -> String {
 
 #[tokio::test]
 async fn host_behavior_at_each_command_maps_to_result() {
-    let mut world = TestEnv::new().await;
-    // Verb, what happens there, and the result.
+    let mut env = TestEnv::new().await;
+    // Each case has the SMTP step, the host's action at that step, and the expected result.
     let mut table = vec![
         // Permanent rejections of the message.
-        ("MAIL", say("550 5.7.1 not you"), "failed 550"),
-        ("RCPT", say("550 5.1.1 nobody"), "failed 550"),
-        ("DATA", say("554 5.6.0 no"), "failed 554"),
-        ("DOT", say("554 5.7.1 spam"), "failed 554"),
+        ("MAIL", reply_with("550 5.7.1 not you"), "failed 550"),
+        ("RCPT", reply_with("550 5.1.1 nobody"), "failed 550"),
+        ("DATA", reply_with("554 5.6.0 no"), "failed 554"),
+        ("DOT", reply_with("554 5.7.1 spam"), "failed 554"),
         // Temporary rejections, or rejections of the session.
-        ("CONNECT", say("554 no mail here"), "deferred- 554"),
-        ("CONNECT", say("421 4.3.2 busy"), "deferred- 421"),
-        ("CONNECT", say("450 busy"), "deferred- 450"),
-        ("EHLO", say("451 busy"), "deferred- 451"),
-        ("MAIL", say("451 4.3.0 busy"), "deferred 451"),
-        ("RCPT", say("450 4.7.1 greylisted"), "deferred 450"),
-        ("DATA", say("451 4.3.0 busy"), "deferred 451"),
-        ("DOT", say("452 4.3.1 full"), "deferred 452"),
-        ("MAIL", say("421 4.3.2 closing"), "deferred 421"),
+        ("CONNECT", reply_with("554 no mail here"), "deferred- 554"),
+        ("CONNECT", reply_with("421 4.3.2 busy"), "deferred- 421"),
+        ("CONNECT", reply_with("450 busy"), "deferred- 450"),
+        ("EHLO", reply_with("451 busy"), "deferred- 451"),
+        ("MAIL", reply_with("451 4.3.0 busy"), "deferred 451"),
+        ("RCPT", reply_with("450 4.7.1 greylisted"), "deferred 450"),
+        ("DATA", reply_with("451 4.3.0 busy"), "deferred 451"),
+        ("DOT", reply_with("452 4.3.1 full"), "deferred 452"),
+        ("MAIL", reply_with("421 4.3.2 closing"), "deferred 421"),
         // After the final dot, the outcome is ambiguous.
         ("DOT", Action::Disconnect, "deferred? 0"),
         ("DOT", Action::Hang, "deferred? 0"),
     ];
-    // Without a session the mail was not offered.
+    // The host disconnects or hangs. If that happens before MAIL, the result is marked as never
+    // having reached a host.
     for (verb, expected) in [
         ("CONNECT", "deferred- 0"),
         ("EHLO", "deferred- 0"),
@@ -61,8 +62,8 @@ async fn host_behavior_at_each_command_maps_to_result() {
     for (number, (verb, action, expected)) in table.into_iter().enumerate() {
         let domain = format!("d{number}.test");
         let case = format!("{verb} {action:?}");
-        let remote = world
-            .domain(&domain, move |at, _| {
+        let remote = env
+            .start_mx_host(&domain, move |at, _| {
                 if at == verb {
                     action.clone()
                 } else {
@@ -73,22 +74,21 @@ async fn host_behavior_at_each_command_maps_to_result() {
         appended.push((
             case,
             expected,
-            world
-                .queue
+            env.queue
                 .append(&domain, &["a"], "Subject: x\r\n\r\nbody\r\n"),
             remote,
         ));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (case, expected, id, remote) in appended {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let got: Vec<_> = results.iter().map(summarize).collect();
         assert_eq!(got, [expected], "{case}: {results:?}");
-        if case == "RCPT" && expected == "failed 550" {
+        if case.starts_with("RCPT ") && expected == "failed 550" {
             // The reply is kept verbatim, because a DSN quotes it (RFC 3464 2.3.6).
             assert_eq!(results[0].text, "5.1.1 nobody");
         }
-        assert!(remote.taken().is_empty(), "{case}");
+        assert!(remote.accepted().is_empty(), "{case}");
         assert!(
             !results[0].remote_host.is_empty() && !results[0].text.is_empty(),
             "{case}: {results:?}"
@@ -99,11 +99,11 @@ async fn host_behavior_at_each_command_maps_to_result() {
 
 #[tokio::test]
 async fn early_failure_fails_over_to_next_host() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = vec![
-        ("CONNECT", say("421 busy")),
-        ("CONNECT", say("554 not here")),
-        ("MAIL", say("421 closing")),
+        ("CONNECT", reply_with("421 busy")),
+        ("CONNECT", reply_with("554 not here")),
+        ("MAIL", reply_with("421 closing")),
     ];
     for verb in ["CONNECT", "EHLO", "MAIL", "RCPT", "DATA"] {
         cases.push((verb, Action::Disconnect));
@@ -113,53 +113,51 @@ async fn early_failure_fails_over_to_next_host() {
     for (number, (verb, action)) in cases.into_iter().enumerate() {
         let domain = format!("d{number}.test");
         let (first, second) = (format!("a.{domain}"), format!("b.{domain}"));
-        world.mx(&domain, &[(10, &first), (20, &second)]);
+        env.set_mx(&domain, &[(10, &first), (20, &second)]);
         let case = format!("{verb} {action:?}");
-        world
-            .remote(&first, move |at, _| {
-                if at == verb {
-                    action.clone()
-                } else {
-                    Action::Normal
-                }
-            })
-            .await;
-        let remote = world.remote(&second, |_, _| Action::Normal).await;
+        env.start_host(&first, move |at, _| {
+            if at == verb {
+                action.clone()
+            } else {
+                Action::Normal
+            }
+        })
+        .await;
+        let remote = env.start_host(&second, |_, _| Action::Normal).await;
         appended.push((
             case,
-            world.queue.append(&domain, &["a"], "x\r\n"),
+            env.queue.append(&domain, &["a"], "x\r\n"),
             remote,
             second,
         ));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (case, id, remote, second) in appended {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(
             summarize(&results[0]),
             "delivered 250",
             "{case}: {results:?}"
         );
         assert_eq!(results[0].remote_host, second, "{case}");
-        assert_eq!(remote.taken().len(), 1, "{case}");
+        assert_eq!(remote.accepted().len(), 1, "{case}");
     }
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn dns_failures_map_to_distinct_status_codes() {
-    let world = TestEnv::new().await;
-    world.mx("null.test", &[(0, ".")]);
-    world
-        .dns
+    let env = TestEnv::new().await;
+    env.set_mx("null.test", &[(0, ".")]);
+    env.dns
         .set_mx("broken.test", dns::MxAnswer::TempFail("SERVFAIL".into()));
-    world.mx("loop.test", &[(10, "relay.test")]);
-    world.mx("dark.test", &[(10, "mx.dark.test")]);
-    world.dns.set_addresses(
+    env.set_mx("loop.test", &[(10, "relay.test")]);
+    env.set_mx("dark.test", &[(10, "mx.dark.test")]);
+    env.dns.set_addresses(
         "mx.dark.test",
         dns::AddressAnswer::Found(vec!["127.0.0.250".parse().unwrap()]),
     );
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let table = [
         ("nowhere.test", "failed- 0", "5.1.2"),
         ("null.test", "failed- 0", "5.1.10"),
@@ -169,8 +167,8 @@ async fn dns_failures_map_to_distinct_status_codes() {
         ("[127.0.0.251]", "deferred- 0", "4.4.1"),
     ];
     for (domain, expected, enhanced) in table {
-        let id = world.queue.append(domain, &["a", "b"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append(domain, &["a", "b"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         let got: Vec<_> = results
             .iter()
             .map(|result| (result.recipient, summarize(result)))
@@ -187,20 +185,18 @@ async fn dns_failures_map_to_distinct_status_codes() {
 
 #[tokio::test]
 async fn several_recipients_share_a_transaction_and_each_has_its_result() {
-    let mut world = TestEnv::new().await;
-    let remote = world
-        .domain("d.test", |verb, nth| match (verb, nth) {
-            ("RCPT", 1) => say("550 5.1.1 nobody"),
-            ("RCPT", 2) => say("450 4.2.2 full"),
+    let mut env = TestEnv::new().await;
+    let remote = env
+        .start_mx_host("d.test", |verb, nth| match (verb, nth) {
+            ("RCPT", 1) => reply_with("550 5.1.1 nobody"),
+            ("RCPT", 2) => reply_with("450 4.2.2 full"),
             _ => Action::Normal,
         })
         .await;
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let body = "Subject: x\r\n\r\n.dots\r\n..more\r\n";
-    let id = world
-        .queue
-        .append("d.test", &["a", "b", "c", "d..e."], body);
-    let results = world.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &["a", "b", "c", "d..e."], body);
+    let results = env.queue.results(id, 0).await;
     let got: Vec<_> = results.iter().map(summarize).collect();
     assert_eq!(
         got,
@@ -211,7 +207,7 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
             "delivered 250"
         ]
     );
-    let taken = remote.taken();
+    let taken = remote.accepted();
     assert_eq!(taken[0].to, ["a@d.test", "d..e.@d.test"]);
     assert_eq!(taken[0].from, "sender@example.com");
     assert_eq!(taken[0].body, body.as_bytes());
@@ -220,63 +216,62 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
 
 #[tokio::test]
 async fn greylisting_is_passed_at_the_second_attempt() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let greylist = |verb: &str, nth| match (verb, nth) {
-        ("RCPT", 0) => say("450 4.7.1 come back later"),
+        ("RCPT", 0) => reply_with("450 4.7.1 come back later"),
         _ => Action::Normal,
     };
-    let remote = world.domain("d.test", greylist).await;
-    let node = world.node(world.config()).await;
-    let id = world.queue.append("d.test", &["a"], "x\r\n");
+    let remote = env.start_mx_host("d.test", greylist).await;
+    let node = env.start_node(env.config()).await;
+    let id = env.queue.append("d.test", &["a"], "x\r\n");
     assert_eq!(
-        summarize(&world.queue.results(id, 0).await[0]),
+        summarize(&env.queue.results(id, 0).await[0]),
         "deferred 450"
     );
-    world.queue.requeue(id);
+    env.queue.requeue(id);
     assert_eq!(
-        summarize(&world.queue.results(id, 1).await[0]),
+        summarize(&env.queue.results(id, 1).await[0]),
         "delivered 250"
     );
-    assert_eq!(remote.taken().len(), 1);
+    assert_eq!(remote.accepted().len(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
-async fn connections_are_kept_and_bounded() {
+async fn connections_are_reused_and_limited() {
     const MESSAGES: usize = 400;
     const PER_CONNECTION: usize = 50;
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Normal).await;
-    let mut config = world.config();
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 3;
         settings.messages_per_connection = PER_CONNECTION;
     }
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     let ids: Vec<_> = (0..MESSAGES)
         .map(|n| {
-            world
-                .queue
+            env.queue
                 .append("d.test", &["a"], format!("n: {n}\r\n\r\n"))
         })
         .collect();
     for id in &ids {
         assert_eq!(
-            summarize(&world.queue.results(*id, 0).await[0]),
+            summarize(&env.queue.results(*id, 0).await[0]),
             "delivered 250"
         );
     }
-    assert_eq!(remote.taken().len(), MESSAGES);
+    assert_eq!(remote.accepted().len(), MESSAGES);
     {
-        let seen = remote.seen.lock();
-        assert!(seen.open_max <= 3, "{}", seen.open_max);
+        let seen = remote.state.lock();
+        assert!(seen.peak_connections <= 3, "{}", seen.peak_connections);
         assert!(
             seen.connections <= MESSAGES / PER_CONNECTION + 3,
             "{} connections",
             seen.connections
         );
         let busiest = (0..seen.connections)
-            .map(|c| seen.taken.iter().filter(|t| t.connection == c).count())
+            .map(|c| seen.accepted.iter().filter(|t| t.connection == c).count())
             .max();
         assert!(busiest <= Some(PER_CONNECTION));
     }
@@ -285,10 +280,11 @@ async fn connections_are_kept_and_bounded() {
 
 #[tokio::test]
 async fn closed_reused_connection_is_replaced_without_deferral() {
-    let mut world = TestEnv::new().await;
-    // The second MAIL on the first connection meets a dead host.
-    let remote = world
-        .domain("d.test", |verb, nth| {
+    let mut env = TestEnv::new().await;
+    // Drop the connection at the second MAIL command, as a host that closed a reused connection
+    // would.
+    let remote = env
+        .start_mx_host("d.test", |verb, nth| {
             if (verb, nth) == ("MAIL", 1) {
                 Action::Disconnect
             } else {
@@ -296,90 +292,89 @@ async fn closed_reused_connection_is_replaced_without_deferral() {
             }
         })
         .await;
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for _ in 0..2 {
-        let id = world.queue.append("d.test", &["a"], "x\r\n");
+        let id = env.queue.append("d.test", &["a"], "x\r\n");
         assert_eq!(
-            summarize(&world.queue.results(id, 0).await[0]),
+            summarize(&env.queue.results(id, 0).await[0]),
             "delivered 250"
         );
     }
-    assert_eq!(remote.taken().len(), 2);
+    assert_eq!(remote.accepted().len(), 2);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn large_body_is_fetched_in_ranges_and_verified() {
-    let mut world = TestEnv::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Normal).await;
-    let node = world.node(world.config()).await;
+    let mut env = TestEnv::new().await;
+    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    let node = env.start_node(env.config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(3_000_000 / line.len());
-    let id = world.queue.append("d.test", &["a"], body.clone());
+    let id = env.queue.append("d.test", &["a"], body.clone());
     assert_eq!(
-        summarize(&world.queue.results(id, 0).await[0]),
+        summarize(&env.queue.results(id, 0).await[0]),
         "delivered 250"
     );
-    assert!(remote.taken()[0].body == body.as_bytes());
-    // Three ranges, each read for the conversion plan and again for sending.
-    assert_eq!(world.queue.state.lock().fetches, 6);
+    assert!(remote.accepted()[0].body == body.as_bytes());
+    // Expect six fetches: three ranges, each read once to plan the MIME conversion and once for
+    // sending.
+    assert_eq!(env.queue.state.lock().fetches, 6);
     // Planning the conversion detects the large body's corruption, so it is never offered to a
     // host.
     for (body, expected) in [
         ("small\r\n".to_string(), "deferred 0"),
         (body, "deferred- 0"),
     ] {
-        let id = world.queue.append_with("d.test", &["a"], body, |handout| {
+        let id = env.queue.append_with("d.test", &["a"], body, |handout| {
             handout.message.as_mut().unwrap().digest = bytes::Bytes::from_static(&[0; 16]);
         });
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]), expected, "{results:?}");
         assert!(results[0].text.contains("damaged"), "{results:?}");
     }
-    assert_eq!(remote.taken().len(), 1, "no final dot for a damaged body");
+    assert_eq!(
+        remote.accepted().len(),
+        1,
+        "no final dot for a damaged body"
+    );
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn dead_site_backoff_is_reported_to_queue() {
-    let mut world = TestEnv::new().await;
-    let remote = world
-        .domain("d.test", |verb, _| {
+    let mut env = TestEnv::new().await;
+    let remote = env
+        .start_mx_host("d.test", |verb, _| {
             if verb == "CONNECT" {
-                say("421 4.3.2 not today")
+                reply_with("421 4.3.2 not today")
             } else {
                 Action::Normal
             }
         })
         .await;
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let ids: Vec<_> = (0..30)
-        .map(|_| world.queue.append("d.test", &["a"], "x\r\n"))
+        .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
-    crate::support::eventually("told", || world.queue.state.lock().busy.first().cloned()).await;
+    crate::support::eventually("told", || env.queue.state.lock().busy.first().cloned()).await;
     crate::support::eventually("all settled or handed back", || {
-        let state = world.queue.state.lock();
+        let state = env.queue.state.lock();
         (state.settled.len() + state.released.len() >= ids.len()).then_some(())
     })
     .await;
     let tried = remote.count("CONNECT");
     assert!(tried < ids.len(), "{tried} connections for a dead next hop");
-    let hint = world.queue.state.lock().busy[0].clone();
+    let hint = env.queue.state.lock().busy[0].clone();
     assert_eq!(hint.destination, "d.test");
     assert_eq!(
         hint.reason,
         "mx.d.test takes no connection: 421 4.3.2 not today"
     );
-    // New items are released without an attempt.
-    let id = world.queue.append("d.test", &["a"], "x\r\n");
+    // During the backoff, new items are returned to the queue without an attempt.
+    let id = env.queue.append("d.test", &["a"], "x\r\n");
     crate::support::eventually("handed back", || {
-        world
-            .queue
-            .state
-            .lock()
-            .released
-            .contains(&id)
-            .then_some(())
+        env.queue.state.lock().released.contains(&id).then_some(())
     })
     .await;
     node.shut_down().await;
@@ -387,7 +382,7 @@ async fn dead_site_backoff_is_reported_to_queue() {
 
 #[tokio::test]
 async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let slow = |verb: &str, _| {
         if verb == "DOT" {
             Action::Late(SHORT_REPLY_TIMEOUT / 2)
@@ -395,14 +390,14 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
             Action::Normal
         }
     };
-    let remote = world.domain("d.test", slow).await;
-    let mut config = world.config();
+    let remote = env.start_mx_host("d.test", slow).await;
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
-    let node = world.node(config).await;
+    let node = env.start_node(config).await;
     let ids: Vec<_> = (0..5)
-        .map(|_| world.queue.append("d.test", &["a"], "x\r\n"))
+        .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
     crate::support::eventually("begun", || (remote.count("DOT") == 1).then_some(())).await;
     let left = tokio::time::Instant::now();
@@ -411,7 +406,7 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
         left.elapsed() < Duration::from_secs(4),
         "not until the drain time is over"
     );
-    let state = world.queue.state.lock();
+    let state = env.queue.state.lock();
     assert_eq!((state.settled.len(), state.released.len()), (1, 4));
     assert_eq!(summarize(&state.settled[0].results[0]), "delivered 250");
     assert!(ids.iter().skip(1).all(|id| state.released.contains(id)));

@@ -1,11 +1,11 @@
-//! Mail with the null sender, through a smart host that refuses it.
+//! Tests mail with the null sender through a smart host that rejects that sender.
 
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
 use crate::support::TestEnv;
-use crate::support::remote::{AcceptedMessage, Action, Remote, say};
+use crate::support::remote::{AcceptedMessage, Action, FakeSmtpServer, reply_with};
 
-const DECLARED: &str = "\
+const MANIFESTS: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
 metadata: {name: out}
@@ -26,42 +26,42 @@ enum Origin {
     Unauthenticated,
 }
 
-async fn smart_host() -> (TestEnv, Remote) {
-    let mut world = TestEnv::new().await;
-    world.declare(DECLARED);
-    let remote = world.remote("one.test", |_, _| Action::Normal).await;
-    (world, remote)
+async fn smart_host() -> (TestEnv, FakeSmtpServer) {
+    let mut env = TestEnv::new().await;
+    env.load_manifests(MANIFESTS);
+    let remote = env.start_host("one.test", |_, _| Action::Normal).await;
+    (env, remote)
 }
 
 /// Makes the host send `reply` at `step`, for the null sender only or for all senders.
-fn refuse(remote: &Remote, step: &'static str, reply: &'static str, only_null: bool) {
-    let mut seen = remote.seen.lock();
+fn refuse(remote: &FakeSmtpServer, step: &'static str, reply: &'static str, only_null: bool) {
+    let mut seen = remote.state.lock();
     seen.verbs.clear();
     seen.rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
         (verb == step && (taken.from.is_empty() || !only_null)).then_some(reply)
     }));
 }
 
-async fn send(world: &TestEnv, origin: Origin, from: &str) -> Verdict {
+async fn send(env: &TestEnv, origin: Origin, from: &str) -> Verdict {
     let text = format!("From: {from}\r\n\r\nx\r\n");
-    let id = world.queue.append_with("d.test", &["a"], text, |handout| {
+    let id = env.queue.append_with("d.test", &["a"], text, |handout| {
         let message = handout.message.as_mut().unwrap();
         message.return_path = Default::default();
         message.is_report = origin == Origin::Queue;
         message.has_principal = origin == Origin::Client;
     });
-    world.queue.results(id, 0).await[0].verdict()
+    env.queue.results(id, 0).await[0].verdict()
 }
 
 #[tokio::test]
-async fn a_refused_bounce_is_sent_from_its_author() {
-    let (world, remote) = smart_host().await;
-    let node = world.node(world.long_timeout_config()).await;
+async fn rejected_bounce_is_resent_from_its_author_address() {
+    let (env, remote) = smart_host().await;
+    let node = env.start_node(env.long_timeout_config()).await;
     assert_eq!(
-        send(&world, Origin::Queue, "postmaster@relay.test").await,
+        send(&env, Origin::Queue, "postmaster@relay.test").await,
         Delivered
     );
-    assert_eq!(remote.taken()[0].from, "");
+    assert_eq!(remote.accepted()[0].from, "");
     for (step, reply) in [
         ("MAIL", NULL_SENDER_REJECTION),
         ("RCPT", "554 5.7.1 <>: Sender address rejected"),
@@ -75,9 +75,9 @@ async fn a_refused_bounce_is_sent_from_its_author() {
         ),
     ] {
         refuse(&remote, step, reply, true);
-        let verdict = send(&world, Origin::Queue, "Mail <postmaster@relay.test>").await;
+        let verdict = send(&env, Origin::Queue, "Mail <postmaster@relay.test>").await;
         assert_eq!((verdict, remote.count("MAIL")), (Delivered, 2), "{reply}");
-        let taken = remote.taken().pop().unwrap();
+        let taken = remote.accepted().pop().unwrap();
         assert_eq!(taken.from, "postmaster@relay.test");
         assert!(taken.body.starts_with(b"Auto-Submitted: "));
     }
@@ -86,9 +86,9 @@ async fn a_refused_bounce_is_sent_from_its_author() {
 
 #[tokio::test]
 async fn only_the_tenants_own_address_replaces_the_null_sender() {
-    let (world, remote) = smart_host().await;
+    let (env, remote) = smart_host().await;
     refuse(&remote, "MAIL", NULL_SENDER_REJECTION, true);
-    let node = world.node(world.long_timeout_config()).await;
+    let node = env.start_node(env.long_timeout_config()).await;
     for (origin, from, expected) in [
         (Origin::Unauthenticated, "ceo@shop.example", Failed),
         (Origin::Client, "victim@else.example", Failed),
@@ -101,7 +101,7 @@ async fn only_the_tenants_own_address_replaces_the_null_sender() {
         (Origin::Client, "MAILER-DAEMON@host.shop.example", Delivered),
     ] {
         assert_eq!(
-            send(&world, origin, from).await,
+            send(&env, origin, from).await,
             expected,
             "{origin:?} {from}"
         );
@@ -111,8 +111,8 @@ async fn only_the_tenants_own_address_replaces_the_null_sender() {
 
 #[tokio::test]
 async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
-    let (world, remote) = smart_host().await;
-    let node = world.node(world.long_timeout_config()).await;
+    let (env, remote) = smart_host().await;
+    let node = env.start_node(env.long_timeout_config()).await;
     for (step, reply, verdict, transactions) in [
         ("MAIL", NULL_SENDER_REJECTION, Failed, 2),
         ("RCPT", "550 5.1.1 no such user", Failed, 1),
@@ -120,7 +120,7 @@ async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
         ("MAIL", "451 4.3.0 try later", Deferred, 1),
     ] {
         refuse(&remote, step, reply, false);
-        let got = send(&world, Origin::Queue, "postmaster@relay.test").await;
+        let got = send(&env, Origin::Queue, "postmaster@relay.test").await;
         assert_eq!(
             (got, remote.count("MAIL")),
             (verdict, transactions),
@@ -132,19 +132,19 @@ async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
 
 #[tokio::test]
 async fn the_next_host_is_offered_the_null_sender_again() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let both = "}, {host: two.test, port: PORT, tls: Opportunistic}]}}";
-    world.declare(&DECLARED.replacen("}]}}", both, 1));
+    env.load_manifests(&MANIFESTS.replacen("}]}}", both, 1));
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("MAIL", 0) => say(NULL_SENDER_REJECTION),
+        ("MAIL", 0) => reply_with(NULL_SENDER_REJECTION),
         ("MAIL", _) => Action::Disconnect,
         _ => Action::Normal,
     };
-    world.remote("one.test", script).await;
-    let second = world.remote("two.test", |_, _| Action::Normal).await;
-    let node = world.node(world.long_timeout_config()).await;
-    let verdict = send(&world, Origin::Queue, "postmaster@relay.test").await;
+    env.start_host("one.test", script).await;
+    let second = env.start_host("two.test", |_, _| Action::Normal).await;
+    let node = env.start_node(env.long_timeout_config()).await;
+    let verdict = send(&env, Origin::Queue, "postmaster@relay.test").await;
     assert_eq!(verdict, Delivered);
-    assert_eq!(second.taken()[0].from, "");
+    assert_eq!(second.accepted()[0].from, "");
     node.shut_down().await;
 }

@@ -11,9 +11,9 @@ use tokio::net::UdpSocket;
 
 use crate::dane::dane_config;
 use crate::support::policies::TlsPolicyEnv;
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 
-const HEADER: usize = 12;
+const DNS_HEADER_BYTES: usize = 12;
 const A: u8 = 1;
 const TXT: u8 = 16;
 
@@ -24,44 +24,46 @@ struct Question<'a> {
     has_ad_flag: bool,
 }
 
-enum Scripted {
+enum ScriptedResponse {
     Record(Vec<u8>),
     NoRecords,
     ServFail,
     Nothing,
 }
 
-fn address(ip: IpAddr) -> Scripted {
+fn address(ip: IpAddr) -> ScriptedResponse {
     match ip {
-        IpAddr::V4(ip) => Scripted::Record(ip.octets().into()),
+        IpAddr::V4(ip) => ScriptedResponse::Record(ip.octets().into()),
         IpAddr::V6(_) => unreachable!("hosts are on 127.0.0.0/8"),
     }
 }
 
-async fn name_server(script: impl Fn(Question<'_>) -> Scripted + Send + 'static) -> Resolver {
+async fn name_server(
+    script: impl Fn(Question<'_>) -> ScriptedResponse + Send + 'static,
+) -> Resolver {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[socket.local_addr().unwrap()]).unwrap();
     tokio::spawn(async move {
         let mut packet = [0; 1500];
         while let Ok((_, from)) = socket.recv_from(&mut packet).await {
-            let name = &packet[HEADER..];
-            let end = name.iter().position(|octet| *octet == 0).unwrap();
+            let name = &packet[DNS_HEADER_BYTES..];
+            let end = name.iter().position(|byte| *byte == 0).unwrap();
             let kind = name[end + 2];
-            let mut answer = packet[..HEADER + end + 5].to_vec();
-            answer[2..HEADER].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0]);
+            let mut answer = packet[..DNS_HEADER_BYTES + end + 5].to_vec();
+            answer[2..DNS_HEADER_BYTES].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0]);
             match script(Question {
                 first_label: &name[1..=usize::from(name[0])],
                 kind,
                 has_ad_flag: packet[3] & 0x20 != 0,
             }) {
-                Scripted::Record(data) => {
+                ScriptedResponse::Record(data) => {
                     answer[7] = 1;
                     answer.extend([0xc0, 12, 0, kind, 0, 1, 0, 0, 1, 0, 0, data.len() as u8]);
                     answer.extend(data);
                 }
-                Scripted::NoRecords => {}
-                Scripted::ServFail => answer[3] |= 2,
-                Scripted::Nothing => continue,
+                ScriptedResponse::NoRecords => {}
+                ScriptedResponse::ServFail => answer[3] |= 2,
+                ScriptedResponse::Nothing => continue,
             }
             socket.send_to(&answer, from).await.unwrap();
         }
@@ -69,28 +71,34 @@ async fn name_server(script: impl Fn(Question<'_>) -> Scripted + Send + 'static)
     resolver
 }
 
-/// The deferral makes the node look the domain up again.
+/// Defers the first message and accepts the rest. The deferral makes the node look up the domain
+/// again.
 fn defers_once(verb: &str, nth: usize) -> Action {
     match (verb, nth) {
-        ("DOT", 0) => say("451 4.3.0 later"),
+        ("DOT", 0) => reply_with("451 4.3.0 later"),
         _ => Action::Normal,
     }
 }
 
 #[tokio::test]
 async fn txt_timeout_delays_mail_only_once() {
-    let mut all = TlsPolicyEnv::new().await;
-    let ip = all.world.remote("a.test", defers_once).await.address.ip();
-    all.world.resolver = name_server(move |question| match question.kind {
+    let mut env = TlsPolicyEnv::new().await;
+    let ip = env
+        .base
+        .start_host("a.test", defers_once)
+        .await
+        .address
+        .ip();
+    env.base.resolver = name_server(move |question| match question.kind {
         A => address(ip),
-        TXT => Scripted::Nothing,
-        _ => Scripted::NoRecords,
+        TXT => ScriptedResponse::Nothing,
+        _ => ScriptedResponse::NoRecords,
     })
     .await;
-    let node = all.world.node(all.config()).await;
+    let node = env.base.start_node(env.config()).await;
     for (verdict, seconds) in [(Verdict::Deferred, 3..6), (Verdict::Delivered, 0..2)] {
         let start = Instant::now();
-        assert_eq!(all.send("a.test").await.verdict(), verdict);
+        assert_eq!(env.send("a.test").await.verdict(), verdict);
         let took = start.elapsed();
         assert!(seconds.contains(&took.as_secs()), "{took:?}");
     }
@@ -99,27 +107,29 @@ async fn txt_timeout_delays_mail_only_once() {
 
 #[tokio::test]
 async fn policy_applies_once_name_server_recovers() {
-    let mut all = TlsPolicyEnv::new().await;
-    let remote = all.world.remote("a.test", defers_once).await;
-    all.publish("a.test", "enforce", "a.test").await;
-    let scripted = all.world.resolver.addresses("mta-sts.a.test").await;
+    let mut env = TlsPolicyEnv::new().await;
+    let remote = env.base.start_host("a.test", defers_once).await;
+    env.publish_policy("a.test", "enforce", "a.test").await;
+    let scripted = env.base.resolver.addresses("mta-sts.a.test").await;
     let dns::AddressAnswer::Found(policy_host) = scripted else {
         panic!("{scripted:?}");
     };
     let is_back = Arc::new(AtomicBool::new(false));
     let (ip, back) = (remote.address.ip(), is_back.clone());
-    all.world.resolver = name_server(move |question| match question.kind {
+    env.base.resolver = name_server(move |question| match question.kind {
         A if question.first_label == b"mta-sts" => address(policy_host[0]),
         A => address(ip),
-        TXT if back.load(Ordering::Relaxed) => Scripted::Record(b"\x0dv=STSv1; id=1".into()),
-        TXT => Scripted::Nothing,
-        _ => Scripted::NoRecords,
+        TXT if back.load(Ordering::Relaxed) => {
+            ScriptedResponse::Record(b"\x0dv=STSv1; id=1".into())
+        }
+        TXT => ScriptedResponse::Nothing,
+        _ => ScriptedResponse::NoRecords,
     })
     .await;
-    let node = all.world.node(all.config()).await;
-    assert_eq!(all.send("a.test").await.code, 451);
+    let node = env.base.start_node(env.config()).await;
+    assert_eq!(env.send("a.test").await.code, 451);
     is_back.store(true, Ordering::Relaxed);
-    let result = all.send("a.test").await;
+    let result = env.send("a.test").await;
     assert_eq!(result.enhanced, "4.7.4", "{result:?}");
     assert_eq!(remote.count("MAIL"), 1);
     node.shut_down().await;
@@ -127,14 +137,14 @@ async fn policy_applies_once_name_server_recovers() {
 
 #[tokio::test]
 async fn mail_is_deferred_where_only_the_validated_mx_lookup_fails() {
-    let mut all = TlsPolicyEnv::new().await;
-    all.world.resolver = name_server(|question| match question.has_ad_flag {
-        true => Scripted::ServFail,
-        false => Scripted::NoRecords,
+    let mut env = TlsPolicyEnv::new().await;
+    env.base.resolver = name_server(|question| match question.has_ad_flag {
+        true => ScriptedResponse::ServFail,
+        false => ScriptedResponse::NoRecords,
     })
     .await;
-    let node = all.world.node(dane_config(&all)).await;
-    let result = all.send("a.test").await;
+    let node = env.base.start_node(dane_config(&env)).await;
+    let result = env.send("a.test").await;
     assert_eq!(
         (result.verdict(), &*result.enhanced),
         (Verdict::Deferred, "4.4.3"),

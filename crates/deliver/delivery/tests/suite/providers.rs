@@ -8,11 +8,11 @@ use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::common::verify::DomainKey;
 use proto::v1::{HandoutMessage, Verdict};
 
-use crate::forms::{base64, verified};
-use crate::support::remote::{AcceptedMessage, Action, Remote};
+use crate::forms::{base64, verify_signature};
+use crate::support::remote::{AcceptedMessage, Action, FakeSmtpServer};
 use crate::support::{TestEnv, verdicts};
 
-/// The step at which a server refuses, and its reply.
+/// The SMTP step at which a server rejects a message, and its reply.
 type Refusal = (&'static str, &'static str);
 
 #[derive(Clone, Copy)]
@@ -34,8 +34,8 @@ const GMAIL: Provider = Provider {
     rewrites: &[],
 };
 
-/// For providers that do not document their reply.
-const TOO_MANY: Refusal = ("DOT", "554 too many recipients");
+/// The rejection for too many recipients, for providers that do not document their reply.
+const GENERIC_TOO_MANY_RECIPIENTS: Refusal = ("DOT", "554 too many recipients");
 
 const SES: Provider = Provider {
     preset: "AmazonSES",
@@ -73,19 +73,19 @@ const PROVIDERS: [Provider; 8] = [
     Provider {
         preset: "SendGrid",
         recipients_max: 1_000,
-        too_many: TOO_MANY,
+        too_many: GENERIC_TOO_MANY_RECIPIENTS,
         ..GMAIL
     },
     Provider {
         preset: "Mailgun",
         recipients_max: 1_000,
-        too_many: TOO_MANY,
+        too_many: GENERIC_TOO_MANY_RECIPIENTS,
         ..GMAIL
     },
     Provider {
         preset: "Postmark",
         recipients_max: 50,
-        too_many: TOO_MANY,
+        too_many: GENERIC_TOO_MANY_RECIPIENTS,
         rewrites: &["Message-ID"],
         ..GMAIL
     },
@@ -103,13 +103,14 @@ impl Provider {
         let broken = [
             (recipients > self.recipients_max).then_some(self.too_many),
             self.null_sender.filter(|_| taken.from.is_empty()),
-            self.second_signature.filter(|_| signatures(taken) > 1),
+            self.second_signature.filter(|_| signature_count(taken) > 1),
         ];
         let found = broken.into_iter().flatten().find(|(step, _)| *step == verb);
         found.map(|(_, reply)| reply)
     }
 
-    /// The message as the provider passes it on.
+    /// Returns the message as the provider would relay it, with its rewritten header fields
+    /// changed.
     fn relayed(&self, taken: &AcceptedMessage) -> AcceptedMessage {
         let mut body = text(taken).to_owned();
         for name in self.rewrites {
@@ -121,21 +122,23 @@ impl Provider {
         }
     }
 
-    /// A world whose smart host is this provider, with further `settings`.
-    async fn start(self, settings: &str, keys: &Arc<SigningKeys>) -> (TestEnv, Remote) {
-        let mut world = TestEnv::new().await;
-        world.keys = keys.clone();
-        // At Exchange Online's rate, each transaction would wait two seconds.
-        world.declare(&format!(
+    /// Starts a test environment and a smart host that behaves like this provider. `settings` is
+    /// appended to the smart host's config.
+    async fn start(self, settings: &str, keys: &Arc<SigningKeys>) -> (TestEnv, FakeSmtpServer) {
+        let mut env = TestEnv::new().await;
+        env.keys = keys.clone();
+        // Disable the preset's rate limit. At Exchange Online's rate, each transaction would wait
+        // two seconds.
+        env.load_manifests(&format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
              spec: {{egress: {{smartHost: {{host: one.test, port: PORT, tls: Opportunistic, \
              provider: {}, limits: {{messagesPerMinute: 0}}{settings}}}}}}}\n",
             self.preset
         ));
-        let remote = world.remote("one.test", |_, _| Action::Normal).await;
+        let remote = env.start_host("one.test", |_, _| Action::Normal).await;
         let rules = move |verb: &str, taken: &AcceptedMessage| self.refusal(verb, taken);
-        remote.seen.lock().rules = Some(Box::new(rules));
-        (world, remote)
+        remote.state.lock().rules = Some(Box::new(rules));
+        (env, remote)
     }
 }
 
@@ -143,11 +146,11 @@ fn text(taken: &AcceptedMessage) -> &str {
     std::str::from_utf8(&taken.body).unwrap()
 }
 
-fn signatures(taken: &AcceptedMessage) -> usize {
+fn signature_count(taken: &AcceptedMessage) -> usize {
     text(taken).matches("DKIM-Signature:").count()
 }
 
-/// An RSA and an Ed25519 key for shop.example, and the record of the RSA key.
+/// Returns RSA and Ed25519 signing keys for `shop.example`, and the RSA key's parsed DNS record.
 fn keys() -> (Arc<SigningKeys>, DomainKey) {
     let rsa = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
     let ed25519 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
@@ -167,19 +170,19 @@ fn keys() -> (Arc<SigningKeys>, DomainKey) {
 
 /// Sends a message to one recipient and returns what the provider accepted.
 async fn deliver(
-    world: &TestEnv,
-    remote: &Remote,
+    env: &TestEnv,
+    remote: &FakeSmtpServer,
     text: &str,
     change: impl FnOnce(&mut HandoutMessage),
 ) -> AcceptedMessage {
-    let id = world
+    let id = env
         .queue
         .append_with("d.test", &["a"], text.to_owned(), |handout| {
             change(handout.message.as_mut().unwrap());
         });
-    let results = world.queue.results(id, 0).await;
+    let results = env.queue.results(id, 0).await;
     assert_eq!(verdicts(&results), [Verdict::Delivered], "{results:?}");
-    remote.taken().pop().unwrap()
+    remote.accepted().pop().unwrap()
 }
 
 fn as_bounce(message: &mut HandoutMessage) {
@@ -192,49 +195,49 @@ async fn the_default_configuration_gets_through_every_provider() {
     let (keys, record) = keys();
     for provider in PROVIDERS {
         let preset = provider.preset;
-        let (world, remote) = provider.start("", &keys).await;
-        let node = world.node(world.long_timeout_config()).await;
+        let (env, remote) = provider.start("", &keys).await;
+        let node = env.start_node(env.long_timeout_config()).await;
         let is_single = provider.second_signature.is_some();
 
         let count = provider.recipients_max + 10;
         let many: Vec<String> = (0..count).map(|n| format!("r{n}")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        let id = world.queue.append("d.test", &many, MESSAGE);
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &many, MESSAGE);
+        let results = env.queue.results(id, 0).await;
         assert_eq!(
             verdicts(&results),
             vec![Verdict::Delivered; count],
             "{preset}"
         );
         assert_eq!(remote.count("RCPT"), count, "{preset}");
-        assert_eq!(remote.taken().len(), 2, "{preset}");
-        for taken in remote.taken() {
+        assert_eq!(remote.accepted().len(), 2, "{preset}");
+        for taken in remote.accepted() {
             assert_eq!(
-                signatures(&taken),
+                signature_count(&taken),
                 if is_single { 1 } else { 2 },
                 "{preset}"
             );
-            verified(&provider.relayed(&taken), &record).await;
+            verify_signature(&provider.relayed(&taken), &record).await;
         }
 
-        for theirs in [1, 2] {
-            let signed = format!("{}{MESSAGE}", EXISTING_SIGNATURE.repeat(theirs));
-            let taken = deliver(&world, &remote, &signed, |_| {}).await;
+        for existing_count in [1, 2] {
+            let signed = format!("{}{MESSAGE}", EXISTING_SIGNATURE.repeat(existing_count));
+            let taken = deliver(&env, &remote, &signed, |_| {}).await;
             assert!(
                 text(&taken).ends_with(&format!("{EXISTING_SIGNATURE}{MESSAGE}")),
                 "{preset}"
             );
-            let expected = if is_single { 1 } else { theirs + 2 };
-            assert_eq!(signatures(&taken), expected, "{preset}");
+            let expected = if is_single { 1 } else { existing_count + 2 };
+            assert_eq!(signature_count(&taken), expected, "{preset}");
         }
 
         let bounce = MESSAGE.replace("Ann <ann@", "<postmaster@");
-        let taken = deliver(&world, &remote, &bounce, as_bounce).await;
+        let taken = deliver(&env, &remote, &bounce, as_bounce).await;
         let from = provider
             .null_sender
             .map_or("", |_| "postmaster@shop.example");
         assert_eq!(taken.from, from, "{preset}");
-        verified(&provider.relayed(&taken), &record).await;
+        verify_signature(&provider.relayed(&taken), &record).await;
         node.shut_down().await;
     }
 }
@@ -242,18 +245,24 @@ async fn the_default_configuration_gets_through_every_provider() {
 #[tokio::test]
 async fn mail_from_a_fixed_sender_is_signed_only_for_the_tenant_that_owns_it() {
     let (keys, record) = keys();
-    let (world, remote) = SES.start(", sender: relay@shop.example", &keys).await;
-    let node = world.node(world.long_timeout_config()).await;
+    let (env, remote) = SES.start(", sender: relay@shop.example", &keys).await;
+    let node = env.start_node(env.long_timeout_config()).await;
     let message = MESSAGE.replace("Ann <ann@shop.example>", "b@else.example (Bj\u{f6}rn)");
     for message in [format!("{EXISTING_SIGNATURE}{message}"), message] {
-        let taken = deliver(&world, &remote, &message, |_| {}).await;
-        verified(&taken, &record).await;
+        let taken = deliver(&env, &remote, &message, |_| {}).await;
+        verify_signature(&taken, &record).await;
         let sent = text(&taken);
         assert!(sent.contains("<relay@shop.example>"), "{sent}");
         assert_eq!(sent.matches("X-Order").count(), 2, "not in h=: {sent}");
     }
-    let other_tenant = deliver(&world, &remote, MESSAGE, |it| it.tenant = "other".into()).await;
-    let stranger = deliver(&world, &remote, MESSAGE, |it| it.has_principal = false).await;
-    assert_eq!((signatures(&other_tenant), signatures(&stranger)), (0, 0));
+    let other_tenant = deliver(&env, &remote, MESSAGE, |it| it.tenant = "other".into()).await;
+    let unauthenticated = deliver(&env, &remote, MESSAGE, |it| it.has_principal = false).await;
+    assert_eq!(
+        (
+            signature_count(&other_tenant),
+            signature_count(&unauthenticated)
+        ),
+        (0, 0)
+    );
     node.shut_down().await;
 }

@@ -1,4 +1,4 @@
-//! Token requests and MTA-STS fetches through an HTTP proxy.
+//! Tests OAuth token requests and MTA-STS fetches through an HTTP proxy.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::logins::{BODY, SmartHostFixture};
 use crate::support::login::Accounts;
 use crate::support::policies::{TlsPolicyEnv, ok_response, policy};
 use crate::support::remote::Action;
-use crate::support::tokens::Endpoint;
+use crate::support::tokens::TokenEndpoint;
 
 /// Starts a proxy whose tunnels all lead to `server`. Also returns the requested targets.
-async fn proxy(server: SocketAddr) -> (Proxies, Arc<Mutex<Vec<String>>>) {
+async fn start_proxy(server: SocketAddr) -> (Proxies, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let targets = Arc::new(Mutex::new(Vec::new()));
@@ -68,36 +68,33 @@ spec: {domain: shop.example, outbound: {networks: [10.0.0.0/8], smartHosts: [HOS
 #[tokio::test]
 async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
     let mut hosts = SmartHostFixture::new().await;
-    let endpoint = Endpoint::start(&hosts.certificate).await;
+    let endpoint = TokenEndpoint::start(&hosts.certificate).await;
     endpoint.set_token("t1");
     let port = Url::parse(&endpoint.url).unwrap().port;
-    let (proxies, targets) = proxy(([127, 0, 0, 1], port).into()).await;
+    let (proxies, targets) = start_proxy(([127, 0, 0, 1], port).into()).await;
     let host = |secret: &str| {
         let oauth = "{tokenURL: 'https://two.test/token', clientId: relay}";
         let auth = format!("{{secretName: {secret}, username: relay, oauth: {oauth}}}");
         format!("{{host: one.test, port: PORT, auth: {auth}}}")
     };
     let text = RESOURCES.replace("HOST", &host("office"));
-    hosts.world.declare(&text.replace("OWN", &host("own")));
+    hosts.env.load_manifests(&text.replace("OWN", &host("own")));
     for name in ["mail/office", "mail/own", "shop/office"] {
-        hosts.world.secret(name, "", "first");
+        hosts.env.set_secret(name, "", "first");
     }
-    let accounts = Accounts::of("XOAUTH2", [("relay", "t1")]);
+    let accounts = Accounts::new("XOAUTH2", [("relay", "t1")]);
     hosts
-        .host("one.test", accounts, |_, _| Action::Normal)
+        .start_host("one.test", accounts, |_, _| Action::Normal)
         .await;
     let mut config = hosts.config();
     config.proxies = proxies;
-    let node = hosts.world.node(config).await;
+    let node = hosts.env.start_node(config).await;
     let append = |tenant: &str| {
         let body = BODY.replace("shop", tenant);
         let change = |handout: &mut Handout| {
             handout.message.as_mut().unwrap().tenant = tenant.into();
         };
-        hosts
-            .world
-            .queue
-            .append_with("d.test", &["a"], body, change)
+        hosts.env.queue.append_with("d.test", &["a"], body, change)
     };
     for tenant in ["default", "mail"] {
         let result = hosts.result(append(tenant), 0).await;
@@ -110,8 +107,8 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
 
     // Once the name resolves, the tunnel goes to the address that was checked.
     let found = AddressAnswer::Found(vec![[127, 0, 0, 1].into()]);
-    hosts.world.dns.set_addresses("two.test", found);
-    hosts.world.secret("shop/office", "", "second");
+    hosts.env.dns.set_addresses("two.test", found);
+    hosts.env.set_secret("shop/office", "", "second");
     let result = hosts.result(id, 1).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     assert_eq!(targets.lock()[2..], ["127.0.0.1:443"]);
@@ -120,28 +117,31 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
 
 #[tokio::test]
 async fn a_policy_host_that_does_not_resolve_is_reached_through_the_proxy() {
-    let mut all = TlsPolicyEnv::new().await;
-    let chain = all.ca.issue("mta-sts.a.test");
+    let mut env = TlsPolicyEnv::new().await;
+    let chain = env.ca.issue("mta-sts.a.test");
     let response = ok_response(&policy("enforce", "else.test"));
-    let host = all.policy_host("a.test", &chain, &response).await;
-    all.announce("a.test", "1");
-    let addresses = all
-        .world
+    let host = env.policy_host("a.test", &chain, &response).await;
+    env.set_sts_txt_record("a.test", "1");
+    let addresses = env
+        .base
         .resolver
         .resolve_configured_host("mta-sts.a.test")
         .await
         .unwrap();
-    let port = all.world.port;
-    let (proxies, targets) = proxy(SocketAddr::new(addresses[0], port)).await;
-    all.world
+    let port = env.base.port;
+    let (proxies, targets) = start_proxy(SocketAddr::new(addresses[0], port)).await;
+    env.base
         .dns
         .set_addresses("mta-sts.a.test", AddressAnswer::NoDomain);
-    all.world.domain("a.test", |_, _| Action::Normal).await;
-    let mut config = all.config();
+    env.base
+        .start_mx_host("a.test", |_, _| Action::Normal)
+        .await;
+    let mut config = env.config();
     config.proxies = proxies;
-    let node = all.world.node(config).await;
-    // The policy does not list the domain's MX host.
-    assert_eq!(all.send("a.test").await.verdict(), Verdict::Deferred);
+    let node = env.base.start_node(config).await;
+    // The mail is deferred because the policy does not list the domain's MX host, which shows that
+    // the policy was fetched.
+    assert_eq!(env.send("a.test").await.verdict(), Verdict::Deferred);
     assert_eq!(host.fetches(), 1);
     assert_eq!(*targets.lock(), [format!("mta-sts.a.test:{port}")]);
     node.shut_down().await;

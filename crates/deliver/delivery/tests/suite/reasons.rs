@@ -4,7 +4,7 @@
 use events::Reason;
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 
 const ROUTES: &str = "\
 apiVersion: postroad.dev/v1alpha1
@@ -20,15 +20,16 @@ spec: {domain: own.test, inbound: {targets: [{host: two.test, port: PORT}]}}
 
 #[tokio::test]
 async fn inbound_target_is_not_marked_as_smart_host() {
-    let mut world = TestEnv::new().await;
-    world.declare(ROUTES);
+    let mut env = TestEnv::new().await;
+    env.load_manifests(ROUTES);
     for host in ["one.test", "two.test"] {
-        world.remote(host, |_: &str, _: usize| Action::Normal).await;
+        env.start_host(host, |_: &str, _: usize| Action::Normal)
+            .await;
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (domain, smart_host) in [("else.test", true), ("own.test", false)] {
-        let id = world.queue.append(domain, &["a"], "x\r\n");
-        let result = world.queue.results(id, 0).await.remove(0);
+        let id = env.queue.append(domain, &["a"], "x\r\n");
+        let result = env.queue.results(id, 0).await.remove(0);
         assert_eq!(
             (result.code, result.smart_host, result.reason),
             (250, smart_host, 0)
@@ -38,7 +39,7 @@ async fn inbound_target_is_not_marked_as_smart_host() {
 }
 
 #[tokio::test]
-async fn only_a_reply_about_one_recipient_makes_it_unknown() {
+async fn unknown_recipient_reason_requires_rcpt_reply() {
     for (verb, line, reason) in [
         ("RCPT", "550 5.1.1 User unknown", Reason::UnknownRecipient),
         ("MAIL", "550 5.1.1 User unknown", Reason::Policy),
@@ -49,18 +50,18 @@ async fn only_a_reply_about_one_recipient_makes_it_unknown() {
             Reason::Reputation,
         ),
     ] {
-        let mut world = TestEnv::new().await;
+        let mut env = TestEnv::new().await;
         let script = move |at: &str, _: usize| {
             if at == verb {
-                say(line)
+                reply_with(line)
             } else {
                 Action::Normal
             }
         };
-        world.domain("d.test", script).await;
-        let node = world.node(world.config()).await;
-        let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        env.start_mx_host("d.test", script).await;
+        let node = env.start_node(env.config()).await;
+        let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].reason, reason as u32, "{verb}: {results:?}");
         node.shut_down().await;
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use message::Ulid;
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::remote::{Action, Remote, say};
+use crate::support::remote::{Action, FakeSmtpServer, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// Routes `d.test` to a configured target.
-const DECLARED: &str = "\
+const TARGET_MANIFEST: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: declared}
@@ -18,17 +18,17 @@ spec: {domain: d.test, inbound: {targets: [{host: next.test, port: PORT}]}}
 ";
 
 async fn declared() -> TestEnv {
-    let mut world = TestEnv::new().await;
-    let declared = DECLARED.replace("PORT", &world.port.to_string());
-    world.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
-    world
+    let mut env = TestEnv::new().await;
+    let declared = TARGET_MANIFEST.replace("PORT", &env.port.to_string());
+    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
+    env
 }
 
-fn append_for_tenant(world: &TestEnv, domain: &str, tenant: &str) -> Ulid {
+fn append_for_tenant(env: &TestEnv, domain: &str, tenant: &str) -> Ulid {
     let change = |handout: &mut proto::v1::Handout| {
         handout.message.as_mut().unwrap().tenant = tenant.into();
     };
-    world.queue.append_with(domain, &["a"], "x\r\n", change)
+    env.queue.append_with(domain, &["a"], "x\r\n", change)
 }
 
 fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
@@ -37,7 +37,7 @@ fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
 
 #[tokio::test]
 async fn setup_rejection_by_configured_target_defers() {
-    // The command, the reply and the expected result.
+    // Each case has the SMTP step, the host's reply and the expected result.
     let table = [
         (
             "MAIL",
@@ -68,15 +68,15 @@ async fn setup_rejection_by_configured_target_defers() {
         ("DOT", "554 5.7.1 spam", (Verdict::Failed, 554, "5.7.1")),
     ];
     for (verb, line, expected) in table {
-        let mut world = declared().await;
+        let mut env = declared().await;
         let script = move |at: &str, _: usize| match at == verb {
-            true => say(line),
+            true => reply_with(line),
             false => Action::Normal,
         };
-        world.remote("next.test", script).await;
-        let node = world.node(world.config()).await;
-        let id = world.queue.append("d.test", &["a"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        env.start_host("next.test", script).await;
+        let node = env.start_node(env.config()).await;
+        let id = env.queue.append("d.test", &["a"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]), expected, "{line}: {results:?}");
         // The reply is kept verbatim.
         assert!(line.ends_with(&results[0].text), "{line}: {results:?}");
@@ -86,31 +86,30 @@ async fn setup_rejection_by_configured_target_defers() {
 
 #[tokio::test]
 async fn backoff_starts_when_all_tenants_are_rejected() {
-    let mut world = declared().await;
+    let mut env = declared().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("MAIL", 1..) => say("535 5.7.8 wrong password"),
+        ("MAIL", 1..) => reply_with("535 5.7.8 wrong password"),
         _ => Action::Normal,
     };
-    let remote = world.remote("next.test", script).await;
-    let node = world.node(world.config()).await;
-    let busy = || world.queue.state.lock().busy.len();
-    world
-        .queue
-        .results(append_for_tenant(&world, "d.test", "two"), 0)
+    let remote = env.start_host("next.test", script).await;
+    let node = env.start_node(env.config()).await;
+    let busy = || env.queue.state.lock().busy.len();
+    env.queue
+        .results(append_for_tenant(&env, "d.test", "two"), 0)
         .await;
     // One tenant's rejections, however many, cause no backoff for others.
     for _ in 0..7 {
-        let id = append_for_tenant(&world, "d.test", "one");
-        let results = world.queue.results(id, 0).await;
+        let id = append_for_tenant(&env, "d.test", "one");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]), (Verdict::Deferred, 535, "4.7.8"));
     }
     assert_eq!((remote.count("MAIL"), busy()), (8, 0));
-    let id = append_for_tenant(&world, "d.test", "two");
-    world.queue.results(id, 0).await;
+    let id = append_for_tenant(&env, "d.test", "two");
+    env.queue.results(id, 0).await;
     eventually("held back", || (busy() > 0).then_some(())).await;
-    let id = append_for_tenant(&world, "d.test", "four");
+    let id = append_for_tenant(&env, "d.test", "four");
     eventually("handed back", || {
-        let state = world.queue.state.lock();
+        let state = env.queue.state.lock();
         state.released.contains(&id).then_some(())
     })
     .await;
@@ -122,32 +121,32 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
 /// address.
 #[tokio::test]
 async fn waiting_items_do_not_inherit_other_results() {
-    // The reply to MAIL, and how many items get it before the backoff starts.
+    // Each case has the reply to MAIL and how many items get that reply before the backoff starts.
     for (line, refused) in [
         ("421 4.3.0 <sender@example.com> cannot be looked up", 1),
         ("554 5.7.1 your IP is blocked", 3),
     ] {
-        let mut world = TestEnv::new().await;
+        let mut env = TestEnv::new().await;
         let script = move |verb: &str, _: usize| match verb {
-            "MAIL" => say(line),
+            "MAIL" => reply_with(line),
             _ => Action::Normal,
         };
-        world.domain("d.test", script).await;
-        let mut config = world.config();
+        env.start_mx_host("d.test", script).await;
+        let mut config = env.config();
         if let Some(settings) = &mut config.settings {
             settings.connections_per_site = 1;
         }
         let tenants = ["one", "two", "three", "four", "five", "six"];
-        let ids = tenants.map(|tenant| append_for_tenant(&world, "d.test", tenant));
-        let node = world.node(config).await;
+        let ids = tenants.map(|tenant| append_for_tenant(&env, "d.test", tenant));
+        let node = env.start_node(config).await;
         eventually("settled or handed back", || {
-            let state = world.queue.state.lock();
+            let state = env.queue.state.lock();
             let done = state.settled.len() + state.released.len();
             (done >= ids.len()).then_some(())
         })
         .await;
         node.shut_down().await;
-        let state = world.queue.state.lock();
+        let state = env.queue.state.lock();
         let (settled, back) = ids.split_at(refused);
         assert_eq!(state.settled.len(), settled.len(), "{line}");
         let is_back = |id| state.released.contains(id);
@@ -157,61 +156,61 @@ async fn waiting_items_do_not_inherit_other_results() {
 
 #[tokio::test]
 async fn message_verdict_resets_setup_rejection_count() {
-    let mut world = declared().await;
+    let mut env = declared().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("MAIL", 2) => say("550 5.7.1 not this sender"),
-        ("MAIL", _) => say("530 5.7.0 Authentication required"),
+        ("MAIL", 2) => reply_with("550 5.7.1 not this sender"),
+        ("MAIL", _) => reply_with("530 5.7.0 Authentication required"),
         _ => Action::Normal,
     };
-    let remote = world.remote("next.test", script).await;
-    let node = world.node(world.config()).await;
+    let remote = env.start_host("next.test", script).await;
+    let node = env.start_node(env.config()).await;
     for tenant in ["one", "two", "three", "four", "five"] {
-        let id = append_for_tenant(&world, "d.test", tenant);
-        world.queue.results(id, 0).await;
+        let id = append_for_tenant(&env, "d.test", tenant);
+        env.queue.results(id, 0).await;
     }
     assert_eq!(remote.count("MAIL"), 5);
-    assert!(world.queue.state.lock().busy.is_empty());
+    assert!(env.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_allows_few_connections_gets_all_mail_over_them() {
+async fn host_with_low_connection_limit_gets_all_mail() {
     for full_at_mail in [false, true] {
-        few_connections(full_at_mail).await;
+        check_connection_limited_host(full_at_mail).await;
     }
 }
 
-async fn few_connections(full_at_mail: bool) {
+async fn check_connection_limited_host(full_at_mail: bool) {
     const MESSAGES: usize = 100;
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let slow = |verb: &str, _: usize| match verb {
         "DOT" => Action::Late(Duration::from_millis(10)),
         _ => Action::Normal,
     };
-    let remote = world.domain("d.test", slow).await;
+    let remote = env.start_mx_host("d.test", slow).await;
     {
-        let mut seen = remote.seen.lock();
-        (seen.open_allowed, seen.full_at_mail) = (Some(2), full_at_mail);
+        let mut seen = remote.state.lock();
+        (seen.max_connections, seen.reject_excess_at_mail) = (Some(2), full_at_mail);
     }
-    let append = |_| world.queue.append("d.test", &["a"], "x\r\n");
+    let append = |_| env.queue.append("d.test", &["a"], "x\r\n");
     let ids: Vec<_> = (0..MESSAGES).map(append).collect();
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for id in ids {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]).0, Verdict::Delivered, "{results:?}");
     }
-    assert_eq!(remote.taken().len(), MESSAGES);
-    let refused = remote.seen.lock().rejected_connections;
+    assert_eq!(remote.accepted().len(), MESSAGES);
+    let refused = remote.state.lock().rejected_connections;
     assert!((1..30).contains(&refused), "{refused} connections too many");
-    assert!(world.queue.state.lock().busy.is_empty());
+    assert!(env.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn deferral_applies_to_all_addresses_of_a_host() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = Vec::new();
-    for (number, (verb, line, asked)) in [
+    for (number, (verb, line, expected_connections)) in [
         ("CONNECT", "421 4.7.0 too many connections", 1),
         ("CONNECT", "450 busy", 1),
         ("EHLO", "451 4.3.2 busy", 1),
@@ -224,31 +223,31 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
     {
         let domain = format!("d{number}.test");
         let host = format!("mx.{domain}");
-        world.mx(&domain, &[(1, &host)]);
+        env.set_mx(&domain, &[(1, &host)]);
         let script = move |at: &str, _: usize| match at == verb {
-            true => say(line),
+            true => reply_with(line),
             false => Action::Normal,
         };
         let both = [
-            world.remote(&host, script).await,
-            world.remote(&host, script).await,
+            env.start_host(&host, script).await,
+            env.start_host(&host, script).await,
         ];
         let ips = both.iter().map(|remote| remote.address.ip()).collect();
         let found = dns::AddressAnswer::Found(ips);
-        world.dns.set_addresses(&host, found);
+        env.dns.set_addresses(&host, found);
         cases.push((
             line,
-            asked,
-            world.queue.append(&domain, &["a"], "x\r\n"),
+            expected_connections,
+            env.queue.append(&domain, &["a"], "x\r\n"),
             both,
         ));
     }
-    let node = world.node(world.config()).await;
-    for (line, asked, id, both) in cases {
-        let results = world.queue.results(id, 0).await;
+    let node = env.start_node(env.config()).await;
+    for (line, expected_connections, id, both) in cases {
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]).0, Verdict::Deferred, "{line}");
         let connections = both.iter().map(|remote| remote.count("CONNECT"));
-        assert_eq!(connections.sum::<usize>(), asked, "{line}");
+        assert_eq!(connections.sum::<usize>(), expected_connections, "{line}");
     }
     node.shut_down().await;
 }
@@ -263,37 +262,38 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
         ("550 5.7.1 spam", Verdict::Failed),
         ("451 4.7.1 greylisted", Verdict::Deferred),
     ];
-    let mut world = TestEnv::new().await;
-    let six = std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), world.port);
+    let mut env = TestEnv::new().await;
+    let six = std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), env.port);
     if tokio::net::TcpListener::bind(six).await.is_err() {
         // This machine has no IPv6.
         return;
     }
     let script = |verb: &str, nth: usize| match verb {
-        "DOT" => say(REPLIES[nth].0),
-        // These follow the single recipients of the cases above.
-        "RCPT" if nth == REPLIES.len() => say("550 5.1.1 nobody"),
-        "RCPT" if nth > REPLIES.len() => say(REPLIES[0].0),
+        "DOT" => reply_with(REPLIES[nth].0),
+        // Handle the two recipients of the final message, which follows one single-recipient
+        // message per entry of `REPLIES`.
+        "RCPT" if nth == REPLIES.len() => reply_with("550 5.1.1 nobody"),
+        "RCPT" if nth > REPLIES.len() => reply_with(REPLIES[0].0),
         _ => Action::Normal,
     };
-    let remote = Remote::start(six, script).await;
-    let node = world.node(world.config()).await;
+    let remote = FakeSmtpServer::start(six, script).await;
+    let node = env.start_node(env.config()).await;
     for (number, (line, verdict)) in REPLIES.into_iter().enumerate() {
         let domain = format!("d{number}.test");
-        let four = world.domain(&domain, |_, _| Action::Normal).await;
+        let four = env.start_mx_host(&domain, |_, _| Action::Normal).await;
         let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
-        world.dns.set_addresses(&format!("mx.{domain}"), found);
-        let id = world.queue.append(&domain, &["a"], "x\r\n");
-        let results = world.queue.results(id, 0).await;
+        env.dns.set_addresses(&format!("mx.{domain}"), found);
+        let id = env.queue.append(&domain, &["a"], "x\r\n");
+        let results = env.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), verdict, "{line}: {results:?}");
         assert_eq!(remote.count("DOT"), number + 1, "{line}");
     }
     // One recipient is unknown. The other is rejected only because of the sending address.
-    let four = world.domain("each.test", |_, _| Action::Normal).await;
+    let four = env.start_mx_host("each.test", |_, _| Action::Normal).await;
     let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
-    world.dns.set_addresses("mx.each.test", found);
-    let id = world.queue.append("each.test", &["nobody", "b"], "x\r\n");
-    let results = world.queue.results(id, 0).await;
+    env.dns.set_addresses("mx.each.test", found);
+    let id = env.queue.append("each.test", &["nobody", "b"], "x\r\n");
+    let results = env.queue.results(id, 0).await;
     let verdicts = [Verdict::Failed, Verdict::Delivered];
     assert_eq!(
         [0, 1].map(|n| results[n].verdict()),

@@ -3,19 +3,19 @@
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, Remote, say};
+use crate::support::remote::{Action, FakeSmtpServer, reply_with};
 
 /// Starts hosts in order of preference, each performing an action at one command.
-async fn hosts(
-    world: &mut TestEnv,
+async fn start_mx_hosts(
+    env: &mut TestEnv,
     domain: &str,
     scripts: &[(&'static str, Action)],
-) -> Vec<Remote> {
+) -> Vec<FakeSmtpServer> {
     let names: Vec<_> = (0..scripts.len())
         .map(|n| format!("mx{n}.{domain}"))
         .collect();
     let records: Vec<_> = (1..).zip(names.iter().map(String::as_str)).collect();
-    world.mx(domain, &records);
+    env.set_mx(domain, &records);
     let mut remotes = Vec::new();
     for (name, (verb, action)) in names.iter().zip(scripts) {
         let (verb, action) = (*verb, action.clone());
@@ -23,7 +23,7 @@ async fn hosts(
             true => action.clone(),
             false => Action::Normal,
         };
-        remotes.push(world.remote(name, script).await);
+        remotes.push(env.start_host(name, script).await);
     }
     remotes
 }
@@ -42,85 +42,87 @@ fn summarize(results: &[RecipientResult]) -> Vec<(Verdict, u32, &str)> {
 
 #[tokio::test]
 async fn deferral_fails_over_to_next_host() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = Vec::new();
     for (number, (verb, action)) in [
-        ("MAIL", say("451 4.3.0 queue file write error")),
-        ("MAIL", say("452 4.3.1 disk full")),
-        ("RCPT", say("450 4.7.1 greylisted")),
-        ("RCPT", say("421 4.3.2 shutting down")),
-        ("DATA", say("451 4.3.0 busy")),
-        ("DOT", say("451 4.3.0 scanner down")),
+        ("MAIL", reply_with("451 4.3.0 queue file write error")),
+        ("MAIL", reply_with("452 4.3.1 disk full")),
+        ("RCPT", reply_with("450 4.7.1 greylisted")),
+        ("RCPT", reply_with("421 4.3.2 shutting down")),
+        ("DATA", reply_with("451 4.3.0 busy")),
+        ("DOT", reply_with("451 4.3.0 scanner down")),
     ]
     .into_iter()
     .enumerate()
     {
         let domain = format!("d{number}.test");
         let case = format!("{verb} {action:?}");
-        let remotes = hosts(&mut world, &domain, &[(verb, action), ("", Action::Normal)]).await;
-        let id = world.queue.append(&domain, &["a", "b"], "x\r\n");
+        let remotes =
+            start_mx_hosts(&mut env, &domain, &[(verb, action), ("", Action::Normal)]).await;
+        let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, id, remotes));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (case, id, remotes) in cases {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let second = (Verdict::Delivered, 250, "second");
         assert_eq!(summarize(&results), [second; 2], "{case}: {results:?}");
         assert_eq!(remotes[0].count("MAIL"), 1, "{case}");
-        assert_eq!(remotes[1].taken().len(), 1, "{case}");
+        assert_eq!(remotes[1].accepted().len(), 1, "{case}");
     }
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn each_host_is_tried_once_and_5xx_is_final() {
-    let mut world = TestEnv::new().await;
-    let busy = || say("451 4.3.0 busy");
-    let all_busy = hosts(
-        &mut world,
-        "busy.test",
-        &[("MAIL", busy()), ("RCPT", busy())],
-    )
-    .await;
-    let refused = hosts(
-        &mut world,
+    let mut env = TestEnv::new().await;
+    let busy = || reply_with("451 4.3.0 busy");
+    let all_busy =
+        start_mx_hosts(&mut env, "busy.test", &[("MAIL", busy()), ("RCPT", busy())]).await;
+    let refused = start_mx_hosts(
+        &mut env,
         "refused.test",
-        &[("RCPT", say("550 5.1.1 nobody")), ("", Action::Normal)],
+        &[
+            ("RCPT", reply_with("550 5.1.1 nobody")),
+            ("", Action::Normal),
+        ],
     )
     .await;
-    // A reply takes precedence over another host's broken connection.
-    let broken = hosts(
-        &mut world,
+    // The first host defers and the second disconnects. The first host's reply must be reported.
+    let broken = start_mx_hosts(
+        &mut env,
         "broken.test",
         &[("MAIL", busy()), ("MAIL", Action::Disconnect)],
     )
     .await;
     // One recipient gets a 5xx and one a 4xx. Only the latter goes to the next host, and both
     // results are settled together.
-    world.mx(
+    env.set_mx(
         "mixed.test",
         &[(1, "mx0.mixed.test"), (2, "mx1.mixed.test")],
     );
     let first = |verb: &str, nth| match (verb, nth) {
-        ("RCPT", 0) => say("550 5.1.1 nobody"),
-        ("RCPT", 1) => say("450 4.2.0 later"),
+        ("RCPT", 0) => reply_with("550 5.1.1 nobody"),
+        ("RCPT", 1) => reply_with("450 4.2.0 later"),
         _ => Action::Normal,
     };
-    world.remote("mx0.mixed.test", first).await;
-    let mixed = world.remote("mx1.mixed.test", |_, _| Action::Normal).await;
+    env.start_host("mx0.mixed.test", first).await;
+    let mixed = env
+        .start_host("mx1.mixed.test", |_, _| Action::Normal)
+        .await;
     // One recipient is accepted, so the attempt ends and the other is deferred.
-    world.mx("part.test", &[(1, "mx0.part.test"), (2, "mx1.part.test")]);
+    env.set_mx("part.test", &[(1, "mx0.part.test"), (2, "mx1.part.test")]);
     let first = |verb: &str, nth| match (verb, nth) {
-        ("RCPT", 1) => say("450 4.2.0 later"),
+        ("RCPT", 1) => reply_with("450 4.2.0 later"),
         _ => Action::Normal,
     };
-    world.remote("mx0.part.test", first).await;
-    let part = world.remote("mx1.part.test", |_, _| Action::Normal).await;
+    env.start_host("mx0.part.test", first).await;
+    let part = env.start_host("mx1.part.test", |_, _| Action::Normal).await;
 
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let results = |domain: &'static str| {
-        let id = world.queue.append(domain, &["a", "b"], "x\r\n");
-        world.queue.results(id, 0)
+        let id = env.queue.append(domain, &["a", "b"], "x\r\n");
+        env.queue.results(id, 0)
     };
     // Repeat to show that deferrals cause no backoff.
     for _ in 0..7 {
@@ -143,7 +145,7 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
         (Verdict::Delivered, 250, "second"),
     ];
     assert_eq!(summarize(&got), expected);
-    assert_eq!(mixed.taken()[0].to, ["b@mixed.test"]);
+    assert_eq!(mixed.accepted()[0].to, ["b@mixed.test"]);
     let got = results("part.test").await;
     let expected = [
         (Verdict::Delivered, 250, "first"),
@@ -154,20 +156,18 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
     node.shut_down().await;
 }
 
-/// Two servers that behave alike, at the two addresses of one host.
+/// Starts two servers with the same script, as the two addresses of one host.
 async fn at_two_addresses(
-    world: &mut TestEnv,
+    env: &mut TestEnv,
     host: &str,
     script: impl Fn(&str, usize) -> Action + Clone + Send + Sync + 'static,
-) -> [Remote; 2] {
+) -> [FakeSmtpServer; 2] {
     let both = [
-        world.remote(host, script.clone()).await,
-        world.remote(host, script).await,
+        env.start_host(host, script.clone()).await,
+        env.start_host(host, script).await,
     ];
     let ips = both.iter().map(|remote| remote.address.ip()).collect();
-    world
-        .dns
-        .set_addresses(host, dns::AddressAnswer::Found(ips));
+    env.dns.set_addresses(host, dns::AddressAnswer::Found(ips));
     both
 }
 
@@ -175,12 +175,12 @@ async fn at_two_addresses(
 /// addresses.
 #[tokio::test]
 async fn message_reply_applies_to_all_addresses_of_a_host() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = Vec::new();
     for (number, (verb, action)) in [
-        ("MAIL", say("451 4.3.0 busy")),
-        ("RCPT", say("450 4.7.1 greylisted")),
-        ("DOT", say("451 4.3.0 scanner down")),
+        ("MAIL", reply_with("451 4.3.0 busy")),
+        ("RCPT", reply_with("450 4.7.1 greylisted")),
+        ("DOT", reply_with("451 4.3.0 scanner down")),
     ]
     .into_iter()
     .enumerate()
@@ -191,31 +191,31 @@ async fn message_reply_applies_to_all_addresses_of_a_host() {
             false => Action::Normal,
         };
         let (domain, alone) = (format!("d{number}.test"), format!("alone{number}.test"));
-        world.mx(
+        env.set_mx(
             &domain,
             &[(1, &format!("mx0.{domain}")), (2, &format!("mx1.{domain}"))],
         );
-        let first = at_two_addresses(&mut world, &format!("mx0.{domain}"), script.clone()).await;
-        let second = world
-            .remote(&format!("mx1.{domain}"), |_, _| Action::Normal)
+        let first = at_two_addresses(&mut env, &format!("mx0.{domain}"), script.clone()).await;
+        let second = env
+            .start_host(&format!("mx1.{domain}"), |_, _| Action::Normal)
             .await;
-        let id = world.queue.append(&domain, &["a"], "x\r\n");
-        world.mx(&alone, &[(1, &format!("mx0.{alone}"))]);
-        let only = at_two_addresses(&mut world, &format!("mx0.{alone}"), script).await;
-        let waits = world.queue.append(&alone, &["a"], "x\r\n");
+        let id = env.queue.append(&domain, &["a"], "x\r\n");
+        env.set_mx(&alone, &[(1, &format!("mx0.{alone}"))]);
+        let only = at_two_addresses(&mut env, &format!("mx0.{alone}"), script).await;
+        let waits = env.queue.append(&alone, &["a"], "x\r\n");
         cases.push((case, id, first, second, waits, only));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (case, id, first, second, waits, only) in cases {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let expected = [(Verdict::Delivered, 250, "second")];
         assert_eq!(summarize(&results), expected, "{case}: {results:?}");
-        assert_eq!(second.taken().len(), 1, "{case}");
-        let results = world.queue.results(waits, 0).await;
+        assert_eq!(second.accepted().len(), 1, "{case}");
+        let results = env.queue.results(waits, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Deferred, "{case}");
         for host in [first, only] {
-            let asked = host.iter().map(|remote| remote.count("MAIL"));
-            assert_eq!(asked.sum::<usize>(), 1, "{case}");
+            let mail_counts = host.iter().map(|remote| remote.count("MAIL"));
+            assert_eq!(mail_counts.sum::<usize>(), 1, "{case}");
         }
     }
     node.shut_down().await;
@@ -223,13 +223,13 @@ async fn message_reply_applies_to_all_addresses_of_a_host() {
 
 #[tokio::test]
 async fn unreachable_address_fails_over_within_host() {
-    let mut world = TestEnv::new().await;
-    let dark: std::net::IpAddr = "127.0.0.250".parse().unwrap();
+    let mut env = TestEnv::new().await;
+    let unreachable: std::net::IpAddr = "127.0.0.250".parse().unwrap();
     let mut cases = Vec::new();
     // The first address is unreachable, rejects the session or disconnects.
     for (number, (verb, action)) in [
         ("", Action::Normal),
-        ("CONNECT", say("554 5.7.1 not from there")),
+        ("CONNECT", reply_with("554 5.7.1 not from there")),
         ("CONNECT", Action::Disconnect),
         ("MAIL", Action::Disconnect),
         ("DATA", Action::Disconnect),
@@ -239,55 +239,50 @@ async fn unreachable_address_fails_over_within_host() {
     {
         let domain = format!("d{number}.test");
         let host = format!("mx0.{domain}");
-        world.mx(&domain, &[(1, &host)]);
+        env.set_mx(&domain, &[(1, &host)]);
         let script = move |at: &str, _: usize| match at == verb {
             true => action.clone(),
             false => Action::Normal,
         };
-        let bad = world.remote(&host, script).await;
-        let good = world.remote(&host, |_, _| Action::Normal).await;
+        let bad = env.start_host(&host, script).await;
+        let good = env.start_host(&host, |_, _| Action::Normal).await;
         let first = if verb.is_empty() {
-            dark
+            unreachable
         } else {
             bad.address.ip()
         };
         let ips = vec![first, good.address.ip()];
-        world
-            .dns
-            .set_addresses(&host, dns::AddressAnswer::Found(ips));
-        let id = world.queue.append(&domain, &["a"], "x\r\n");
+        env.dns.set_addresses(&host, dns::AddressAnswer::Found(ips));
+        let id = env.queue.append(&domain, &["a"], "x\r\n");
         cases.push((verb, id, good));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (verb, id, good) in cases {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let expected = [(Verdict::Delivered, 250, "first")];
         assert_eq!(summarize(&results), expected, "{verb}: {results:?}");
-        assert_eq!(good.taken().len(), 1, "{verb}");
+        assert_eq!(good.accepted().len(), 1, "{verb}");
     }
     node.shut_down().await;
 }
 
-/// One address is enough to learn that a host lacks a capability. Another being unreachable is no
-/// reason to defer.
+/// One address is enough to learn that a message exceeds a host's size limit. The message bounces
+/// even though the host's other address is unreachable.
 #[tokio::test]
 async fn host_counts_as_tried_after_one_address() {
-    let mut world = TestEnv::new().await;
-    world.mx("d.test", &[(1, "mx0.d.test")]);
+    let mut env = TestEnv::new().await;
+    env.set_mx("d.test", &[(1, "mx0.d.test")]);
     let plain = |verb: &str, _: usize| match verb {
-        "EHLO" => say("250-remote.test\r\n250 SIZE 14"),
+        "EHLO" => reply_with("250-remote.test\r\n250 SIZE 14"),
         _ => Action::Normal,
     };
-    let remote = world.remote("mx0.d.test", plain).await;
+    let remote = env.start_host("mx0.d.test", plain).await;
     let ips = vec!["127.0.0.250".parse().unwrap(), remote.address.ip()];
-    world
-        .dns
+    env.dns
         .set_addresses("mx0.d.test", dns::AddressAnswer::Found(ips));
-    let node = world.node(world.config()).await;
-    let id = world
-        .queue
-        .append("d.test", &["a"], "Subject: long\r\n\r\n");
-    let results = world.queue.results(id, 0).await;
+    let node = env.start_node(env.config()).await;
+    let id = env.queue.append("d.test", &["a"], "Subject: long\r\n\r\n");
+    let results = env.queue.results(id, 0).await;
     assert_eq!(summarize(&results), [(Verdict::Failed, 0, "first")]);
     assert_eq!(results[0].enhanced, "5.3.4");
     node.shut_down().await;
@@ -295,26 +290,26 @@ async fn host_counts_as_tried_after_one_address() {
 
 #[tokio::test]
 async fn size_limit_bounces_only_if_all_hosts_have_it() {
-    let mut world = TestEnv::new().await;
-    let plain = || ("EHLO", say("250-remote.test\r\n250 SIZE 14"));
-    let one = hosts(&mut world, "one.test", &[plain(), ("", Action::Normal)]).await;
-    let none = hosts(&mut world, "none.test", &[plain(), plain()]).await;
-    let dead = hosts(
-        &mut world,
+    let mut env = TestEnv::new().await;
+    let plain = || ("EHLO", reply_with("250-remote.test\r\n250 SIZE 14"));
+    let one = start_mx_hosts(&mut env, "one.test", &[plain(), ("", Action::Normal)]).await;
+    let none = start_mx_hosts(&mut env, "none.test", &[plain(), plain()]).await;
+    let dead = start_mx_hosts(
+        &mut env,
         "dead.test",
         &[plain(), ("CONNECT", Action::Disconnect)],
     )
     .await;
-    let later = hosts(
-        &mut world,
+    let later = start_mx_hosts(
+        &mut env,
         "later.test",
-        &[("MAIL", say("451 busy")), plain()],
+        &[("MAIL", reply_with("451 busy")), plain()],
     )
     .await;
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let send = |domain: &'static str, body: &'static str| {
-        let id = world.queue.append(domain, &["a"], body);
-        world.queue.results(id, 0)
+        let id = env.queue.append(domain, &["a"], body);
+        env.queue.results(id, 0)
     };
     let body = "Subject: long\r\n\r\n";
     let got = send("one.test", body).await;
@@ -340,20 +335,20 @@ async fn size_limit_bounces_only_if_all_hosts_have_it() {
 
 #[tokio::test]
 async fn rejection_during_content_is_reported() {
-    let mut world = TestEnv::new().await;
-    let remote = world
-        .domain("d.test", |verb, _| match verb {
-            "CONTENT" => say("552 5.3.4 too big for us"),
+    let mut env = TestEnv::new().await;
+    let remote = env
+        .start_mx_host("d.test", |verb, _| match verb {
+            "CONTENT" => reply_with("552 5.3.4 too big for us"),
             _ => Action::Normal,
         })
         .await;
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     // Sizes range from one write to many fetches. The host closes without reading the rest.
     for size in [20 << 10, 200 << 10, 6 << 20] {
         let body = line.repeat(size / line.len());
-        let id = world.queue.append("d.test", &["a"], body);
-        let results = world.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &["a"], body);
+        let results = env.queue.results(id, 0).await;
         let got = (results[0].verdict(), results[0].code);
         assert_eq!(got, (Verdict::Failed, 552), "{size}: {results:?}");
         assert_eq!(results[0].enhanced, "5.3.4");

@@ -6,12 +6,12 @@ use delivery::{SigningKey, SigningKeys};
 use proto::v1::Verdict::{Deferred, Delivered};
 use resource::{Catalog, Documents};
 
-use crate::support::remote::{Action, say};
+use crate::support::remote::{Action, reply_with};
 use crate::support::{TestEnv, verdicts};
 
 const BODY: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
 
-fn good(_: &str, _: usize) -> Action {
+fn accept_all(_: &str, _: usize) -> Action {
     Action::Normal
 }
 
@@ -22,7 +22,7 @@ fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
 }
 
 /// Returns a RelayDomain with a smart host for the fake queue's default return path.
-fn with_smart_host(more: &str) -> String {
+fn smart_host_manifest(more: &str) -> String {
     let spec = format!(
         "domain: example.com, outbound: {{smartHosts: [{{host: one.test, port: PORT{more}}}]}}"
     );
@@ -41,19 +41,20 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         + &domain("other", "pay", "domain: pay.shop.example, inbound: {}");
     let removed = domain("default", "old", "domain: old.example, outbound: {}")
         + &domain("other", "was", "domain: was.shop.example, inbound: {}");
-    let mut world = TestEnv::new().await;
-    world.catalog = catalog(kept.clone()).carry_over_from(&catalog(kept + &removed), REMOVED_MS);
+    let mut env = TestEnv::new().await;
+    env.catalog = catalog(kept.clone()).carry_over_from(&catalog(kept + &removed), REMOVED_MS);
     let mut keys = SigningKeys::default();
     for domain in ["*.shop.example", "old.example"] {
         let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
         assert!(keys.add("default", domain, key));
     }
-    world.keys = Arc::new(keys);
-    world.domain("a.test", good).await;
-    let node = world.node(world.long_timeout_config()).await;
+    env.keys = Arc::new(keys);
+    env.start_mx_host("a.test", accept_all).await;
+    let node = env.start_node(env.long_timeout_config()).await;
     let (before, after, late) = (REMOVED_MS - 1, REMOVED_MS + 1, 2 * REMOVED_MS);
-    // An empty sender stands for a bounce.
+    // Each case has the From domain, the envelope sender's domain (empty for a bounce), the arrival
+    // time, and whether the message is signed.
     for (author, sender, arrived_ms, is_signed) in [
         ("eu.shop.example", "eu.shop.example", late, true),
         ("pay.shop.example", "eu.shop.example", late, false),
@@ -70,7 +71,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         ("old.example", "", late, false),
     ] {
         let text = format!("From: x@{author}\r\n\r\nx\r\n");
-        let id = world.queue.append_with("a.test", &["b"], text, |handout| {
+        let id = env.queue.append_with("a.test", &["b"], text, |handout| {
             let message = handout.message.as_mut().unwrap();
             message.arrived_ms = arrived_ms;
             message.is_report = sender.is_empty();
@@ -78,7 +79,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
                 message.return_path = format!("x@{sender}");
             }
         });
-        let result = world.queue.results(id, 0).await.remove(0);
+        let result = env.queue.results(id, 0).await.remove(0);
         assert_eq!(result.verdict(), Delivered);
         let signed = !result.dkim_selectors.is_empty();
         assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
@@ -87,13 +88,13 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
 }
 
 #[tokio::test]
-async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
-    let mut world = TestEnv::new().await;
-    let provider = world.remote("one.test", good).await;
+async fn smart_host_sender_in_another_tenants_domain_defers() {
+    let mut env = TestEnv::new().await;
+    let provider = env.start_host("one.test", accept_all).await;
     // Apply the resources separately, so that no validation sees both.
     let mut documents = Documents::default();
     for text in [
-        with_smart_host(", sender: ceo@bank.example").replace("PORT", &world.port.to_string()),
+        smart_host_manifest(", sender: ceo@bank.example").replace("PORT", &env.port.to_string()),
         resource(
             "RelayDomain",
             "bank",
@@ -108,10 +109,10 @@ async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
             []
         );
     }
-    world.catalog = documents.catalog(&Catalog::default());
-    let node = world.node(world.long_timeout_config()).await;
-    let id = world.queue.append("d.test", &["a"], BODY);
-    let results = world.queue.results(id, 0).await;
+    env.catalog = documents.catalog(&Catalog::default());
+    let node = env.start_node(env.long_timeout_config()).await;
+    let id = env.queue.append("d.test", &["a"], BODY);
+    let results = env.queue.results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred]);
     assert!(results[0].text.contains("another tenant"), "{results:?}");
     assert_eq!(provider.count("MAIL"), 0);
@@ -130,21 +131,21 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
     let pool = "egress: {smartHosts: [{host: one.test, port: PORT}]}";
     for (route, verdict) in [
         (String::new(), Deferred),
-        (with_smart_host(""), Deferred),
+        (smart_host_manifest(""), Deferred),
         (resource("RelayDomain", "default", "d", target), Deferred),
         (resource("DeliveryPool", "default", "out", pool), Delivered),
     ] {
-        let mut world = TestEnv::new().await;
-        world.declare(&format!("{cluster}{route}"));
-        world.mx("d.test", &[(10, "one.test")]);
-        let server = world.remote("one.test", good).await;
-        let node = world.node(world.long_timeout_config()).await;
-        let id = world.queue.append("d.test", &["a"], BODY);
-        let results = world.queue.results(id, 0).await;
+        let mut env = TestEnv::new().await;
+        env.load_manifests(&format!("{cluster}{route}"));
+        env.set_mx("d.test", &[(10, "one.test")]);
+        let server = env.start_host("one.test", accept_all).await;
+        let node = env.start_node(env.long_timeout_config()).await;
+        let id = env.queue.append("d.test", &["a"], BODY);
+        let results = env.queue.results(id, 0).await;
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
         if verdict == Deferred {
             assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
-            assert_eq!(server.seen.lock().connections, 0);
+            assert_eq!(server.state.lock().connections, 0);
         }
         node.shut_down().await;
     }
@@ -152,7 +153,8 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
 
 #[tokio::test]
 async fn loop_detection_blocks_own_cluster_but_not_others() {
-    // The first is the cluster id of the fake queue. An edge that is starting has none.
+    // The first cluster ID is the fake queue's own. An empty ID is what an edge node sends while it
+    // is still starting.
     let clusters = [
         (vec![9; 16], Deferred),
         (Vec::new(), Deferred),
@@ -161,26 +163,26 @@ async fn loop_detection_blocks_own_cluster_but_not_others() {
     let target = "domain: d.test, inbound: {targets: [{host: one.test, port: PORT}]}";
     let routes = [
         (String::new(), "EHLO"),
-        (with_smart_host(""), "EHLO"),
-        (with_smart_host(""), "HELO"),
+        (smart_host_manifest(""), "EHLO"),
+        (smart_host_manifest(""), "HELO"),
         (resource("RelayDomain", "default", "d", target), "EHLO"),
     ];
     for (cluster_id, verdict) in clusters {
         for (route, known_verb) in routes.clone() {
-            let mut world = TestEnv::new().await;
-            world.declare(&route);
-            world.mx("d.test", &[(10, "one.test")]);
+            let mut env = TestEnv::new().await;
+            env.load_manifests(&route);
+            env.set_mx("d.test", &[(10, "one.test")]);
             let mark = message::RelayMark::new(&cluster_id);
             let hello = format!("250 one.test greets relay.test {}", mark.as_str());
             let script = move |verb: &str, _: usize| match verb {
-                _ if verb == known_verb => say(&hello),
-                "EHLO" => say("502 unknown command"),
+                _ if verb == known_verb => reply_with(&hello),
+                "EHLO" => reply_with("502 unknown command"),
                 _ => Action::Normal,
             };
-            let server = world.remote("one.test", script).await;
-            let node = world.node(world.long_timeout_config()).await;
-            let id = world.queue.append("d.test", &["a"], BODY);
-            let results = world.queue.results(id, 0).await;
+            let server = env.start_host("one.test", script).await;
+            let node = env.start_node(env.long_timeout_config()).await;
+            let id = env.queue.append("d.test", &["a"], BODY);
+            let results = env.queue.results(id, 0).await;
             assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
             if verdict == Deferred {
                 assert_eq!(results[0].enhanced, "4.4.6", "{route}");

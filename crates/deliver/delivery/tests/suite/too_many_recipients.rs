@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::v1::RecipientResult;
 
-use crate::support::remote::{AcceptedMessage, Action, say};
+use crate::support::remote::{AcceptedMessage, Action, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// Formats each result as verdict and reply code, with `?` if the result is ambiguous.
@@ -19,28 +19,29 @@ fn summaries(results: &[RecipientResult]) -> Vec<String> {
 
 /// Returns a script that replies with `line` to the given RCPT commands, counted across
 /// transactions, and accepts everything else.
-fn at(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
+fn reject_rcpts(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
     move |verb, nth| match verb == "RCPT" && numbers.contains(&nth) {
-        true => say(line),
+        true => reply_with(line),
         false => Action::Normal,
     }
 }
 
-const TOO_MANY: &str = "452 4.5.3 too many recipients";
+const TOO_MANY_RECIPIENTS_REPLY: &str = "452 4.5.3 too many recipients";
 const BODY: &str = "Subject: x\r\n\r\n.\r\n";
 
 #[tokio::test]
 async fn excess_recipients_are_sent_at_once_on_same_connection() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     // Two recipients per transaction: a b | c d | e. Some hosts omit the enhanced code, and some
     // use the obsolete 552.
     let mut remotes = Vec::new();
     for (number, line) in [
-        TOO_MANY,
+        TOO_MANY_RECIPIENTS_REPLY,
         "452 too many",
         "552 too many",
         "552 5.5.3 too many",
-        // Postfix sends 50 recipients at once, and few hosts accept fewer.
+        // Less common replies that also mean "too many recipients". Few hosts accept fewer than the
+        // 50 recipients that Postfix sends at once.
         "554 5.7.1 Error: too many recipients",
         "451 4.5.3 one at a time",
     ]
@@ -48,18 +49,20 @@ async fn excess_recipients_are_sent_at_once_on_same_connection() {
     .enumerate()
     {
         let domain = format!("d{number}.test");
-        let remote = world.domain(&domain, at(&[2, 3, 4, 7], line)).await;
+        let remote = env
+            .start_mx_host(&domain, reject_rcpts(&[2, 3, 4, 7], line))
+            .await;
         let to = ["a", "b", "c", "d", "e"];
-        let id = world.queue.append(&domain, &to, BODY);
+        let id = env.queue.append(&domain, &to, BODY);
         remotes.push((domain, remote, id));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (domain, remote, id) in remotes {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summaries(&results), ["Delivered 250"; 5], "{results:?}");
         let numbers: Vec<_> = results.iter().map(|result| result.recipient).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 4]);
-        let taken = remote.taken();
+        let taken = remote.accepted();
         let at = format!("@{domain}");
         let to = |taken: &AcceptedMessage| taken.to.join(" ").replace(&at, "");
         let to: Vec<_> = taken.iter().map(to).collect();
@@ -68,19 +71,19 @@ async fn excess_recipients_are_sent_at_once_on_same_connection() {
         assert!(taken.iter().all(|taken| taken.body == BODY.as_bytes()));
         assert_eq!(remote.count("EHLO"), 1);
     }
-    assert_eq!(world.queue.state.lock().settled.len(), 6);
+    assert_eq!(env.queue.state.lock().settled.len(), 6);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn remaining_recipients_are_deferred_without_progress() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     // Rejected RCPT commands, their reply, expected results, and expected transaction count.
     let table: [(&[usize], &str, [&str; 3], usize); 5] = [
         // The second transaction accepts no recipient.
         (
             &[1, 2, 3, 4],
-            TOO_MANY,
+            TOO_MANY_RECIPIENTS_REPLY,
             ["Delivered 250", "Deferred 452", "Deferred 452"],
             2,
         ),
@@ -106,7 +109,7 @@ async fn remaining_recipients_are_deferred_without_progress() {
         // No recipient was accepted.
         (
             &[0, 1, 2],
-            TOO_MANY,
+            TOO_MANY_RECIPIENTS_REPLY,
             ["Deferred 452", "Deferred 452", "Deferred 452"],
             1,
         ),
@@ -114,13 +117,15 @@ async fn remaining_recipients_are_deferred_without_progress() {
     let mut cases = Vec::new();
     for (number, (refused, line, expected, transactions)) in table.into_iter().enumerate() {
         let domain = format!("d{number}.test");
-        let remote = world.domain(&domain, at(refused, line)).await;
-        let id = world.queue.append(&domain, &["a", "b", "c"], "x\r\n");
+        let remote = env
+            .start_mx_host(&domain, reject_rcpts(refused, line))
+            .await;
+        let id = env.queue.append(&domain, &["a", "b", "c"], "x\r\n");
         cases.push((id, remote, expected, transactions));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (id, remote, expected, transactions) in cases {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         assert_eq!(summaries(&results), expected, "{results:?}");
         assert_eq!(remote.count("MAIL"), transactions, "{results:?}");
     }
@@ -129,16 +134,17 @@ async fn remaining_recipients_are_deferred_without_progress() {
 
 #[tokio::test]
 async fn second_transaction_failure_keeps_first_result() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     // Command in the second transaction, the host's action, and the result for the excess
     // recipient.
     let table = [
-        ("MAIL", say("451 4.3.0 busy"), "Deferred 451"),
-        ("MAIL", say("421 4.3.2 closing"), "Deferred 421"),
-        // The host just accepted mail from this sender, so the rejection has another cause.
-        ("MAIL", say("550 5.7.1 not you"), "Deferred 550"),
-        ("DATA", say("451 4.3.0 busy"), "Deferred 451"),
-        ("DOT", say("554 5.7.1 spam"), "Failed 554"),
+        ("MAIL", reply_with("451 4.3.0 busy"), "Deferred 451"),
+        ("MAIL", reply_with("421 4.3.2 closing"), "Deferred 421"),
+        // The host has just accepted mail from this sender, so a 5xx reply to MAIL is deferred
+        // instead of bounced.
+        ("MAIL", reply_with("550 5.7.1 not you"), "Deferred 550"),
+        ("DATA", reply_with("451 4.3.0 busy"), "Deferred 451"),
+        ("DOT", reply_with("554 5.7.1 spam"), "Failed 554"),
         ("MAIL", Action::Disconnect, "Deferred 0"),
         ("DATA", Action::Hang, "Deferred 0"),
         ("DOT", Action::Disconnect, "Deferred? 0"),
@@ -150,41 +156,41 @@ async fn second_transaction_failure_keeps_first_result() {
         // The second MX would accept the message, but is not tried because the first already
         // accepted a recipient.
         let (first, second) = (format!("mx0.{domain}"), format!("mx1.{domain}"));
-        world.mx(&domain, &[(1, &first), (2, &second)]);
+        env.set_mx(&domain, &[(1, &first), (2, &second)]);
         let script = move |at: &str, nth: usize| match (at, nth) {
-            ("RCPT", 1) => say(TOO_MANY),
+            ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
             (at, 1) if at == verb => action.clone(),
             _ => Action::Normal,
         };
-        let remote = world.remote(&first, script).await;
-        let other = world.remote(&second, |_, _| Action::Normal).await;
-        let id = world.queue.append(&domain, &["a", "b"], "x\r\n");
+        let remote = env.start_host(&first, script).await;
+        let other = env.start_host(&second, |_, _| Action::Normal).await;
+        let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, expected, id, remote, other));
     }
-    let node = world.node(world.config()).await;
+    let node = env.start_node(env.config()).await;
     for (case, expected, id, remote, other) in cases {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let got = summaries(&results);
         assert_eq!(got, ["Delivered 250", expected], "{case}: {results:?}");
-        assert_eq!(remote.taken().len(), 1, "{case}");
+        assert_eq!(remote.accepted().len(), 1, "{case}");
         assert_eq!(other.count("CONNECT"), 0, "{case}");
     }
-    assert!(world.queue.state.lock().released.is_empty());
+    assert!(env.queue.state.lock().released.is_empty());
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn no_second_transaction_after_data_failure() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("RCPT", 1) => say(TOO_MANY),
-        ("DATA", _) => say("451 4.3.0 busy"),
+        ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
+        ("DATA", _) => reply_with("451 4.3.0 busy"),
         _ => Action::Normal,
     };
-    let remote = world.domain("d.test", script).await;
-    let node = world.node(world.config()).await;
-    let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
-    let results = world.queue.results(id, 0).await;
+    let remote = env.start_mx_host("d.test", script).await;
+    let node = env.start_node(env.config()).await;
+    let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
+    let results = env.queue.results(id, 0).await;
     assert_eq!(summaries(&results), ["Deferred 451", "Deferred 452"]);
     assert_eq!(remote.count("MAIL"), 1);
     node.shut_down().await;
@@ -194,7 +200,7 @@ async fn no_second_transaction_after_data_failure() {
 /// transaction.
 fn accept_one_recipient_then(verb: &'static str, action: Action) -> impl Fn(&str, usize) -> Action {
     move |at, nth| match (at, nth) {
-        ("RCPT", 1) => say(TOO_MANY),
+        ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
         (at, 1) if at == verb => action.clone(),
         _ => Action::Normal,
     }
@@ -202,88 +208,88 @@ fn accept_one_recipient_then(verb: &'static str, action: Action) -> impl Fn(&str
 
 #[tokio::test]
 async fn fencing_during_second_transaction_settles_first() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let late = Action::Late(Duration::from_millis(2_500));
-    let remote = world
-        .domain("d.test", accept_one_recipient_then("DATA", late))
+    let remote = env
+        .start_mx_host("d.test", accept_one_recipient_then("DATA", late))
         .await;
-    let mut config = world.config();
+    let mut config = env.config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(1_500));
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(10);
     }
-    let node = world.node(config).await;
-    let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
+    let node = env.start_node(config).await;
+    let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
-    world.queue.state.lock().ignores_sessions = true;
-    let results = world.queue.results(id, 0).await;
+    env.queue.state.lock().ignores_sessions = true;
+    let results = env.queue.results(id, 0).await;
     assert_eq!(summaries(&results), ["Delivered 250", "Deferred 0"]);
     assert_eq!(remote.count("DOT"), 1, "no second one");
-    assert!(world.queue.state.lock().released.is_empty());
+    assert!(env.queue.state.lock().released.is_empty());
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn crash_during_second_transaction_recovers_first_result() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let mut cases = Vec::new();
     for (verb, expected) in [("DATA", "Deferred 452"), ("DOT", "Deferred? 0")] {
         let domain = format!("{}.test", verb.to_lowercase());
-        let remote = world
-            .domain(&domain, accept_one_recipient_then(verb, Action::Hang))
+        let remote = env
+            .start_mx_host(&domain, accept_one_recipient_then(verb, Action::Hang))
             .await;
         cases.push((verb, domain, remote, expected));
     }
-    let mut config = world.config();
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
         settings.final_reply_timeout = Duration::from_secs(60);
     }
-    let node = world.node(config.clone()).await;
+    let node = env.start_node(config.clone()).await;
     let mut sent = Vec::new();
     for (verb, domain, remote, expected) in cases {
-        let id = world.queue.append(&domain, &["a", "b"], "x\r\n");
+        let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         sent.push((verb, remote, id, expected));
     }
     for (verb, remote, ..) in &sent {
         eventually(verb, || (remote.count(verb) == 2).then_some(())).await;
     }
     // Simulate a crash: only the node's files survive.
-    let data = world.dir.path().join("data-after");
+    let data = env.dir.path().join("data-after");
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
-    let again = world
-        .node(delivery::Config {
+    let again = env
+        .start_node(delivery::Config {
             data_dir: data,
             ..config
         })
         .await;
     for (verb, remote, id, expected) in sent {
-        let results = world.queue.results(id, 0).await;
+        let results = env.queue.results(id, 0).await;
         let got = summaries(&results);
         assert_eq!(got, ["Delivered 250", expected], "{verb}: {results:?}");
-        assert_eq!(remote.taken().len(), 1, "{verb}");
+        assert_eq!(remote.accepted().len(), 1, "{verb}");
     }
     again.shut_down().await;
 }
 
 #[tokio::test]
 async fn drain_timeout_settles_first_transaction() {
-    let mut world = TestEnv::new().await;
+    let mut env = TestEnv::new().await;
     let script = accept_one_recipient_then("DATA", Action::Hang);
-    let remote = world.domain("d.test", script).await;
-    let mut config = world.config();
+    let remote = env.start_mx_host("d.test", script).await;
+    let mut config = env.config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
-        settings.drain = Duration::from_millis(300);
+        settings.drain_timeout = Duration::from_millis(300);
     }
-    let node = world.node(config).await;
-    let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
+    let node = env.start_node(config).await;
+    let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
     node.shut_down().await;
-    let results = world.queue.results(id, 0).await;
+    let results = env.queue.results(id, 0).await;
     assert_eq!(summaries(&results), ["Delivered 250", "Deferred 452"]);
-    assert!(world.queue.state.lock().released.is_empty());
+    assert!(env.queue.state.lock().released.is_empty());
 }

@@ -12,13 +12,14 @@ const ROLE_NAMES: &[&str] = &["abuse", "mailer-daemon", "postmaster", "support"]
 #[derive(Clone, Copy, Default)]
 pub(super) struct DiagnosticContext {
     /// The diagnostic may concern the sender or an alias target, or the text contradicts it.
-    pub(super) is_doubtful: bool,
+    pub(super) is_unreliable: bool,
     /// The rejection came after the message data. Some filters reply "user unknown" there to hide
     /// the filtering.
     pub(super) is_after_content: bool,
 }
 
-/// Returns the event detail for `recipient` (lower case), without a reporter.
+/// Classifies the diagnostic for `recipient` (lower case) and returns the event detail, without a
+/// reporter.
 ///
 /// The remote server's reply takes precedence. The `stated` status is only the reporting server's
 /// summary: Sendmail uses 5.1.1 for any 550, and Exim uses 5.0.0 for everything.
@@ -67,7 +68,7 @@ pub(super) fn describe(
     // Status subject 2 (X.2.X) implies that the mailbox exists.
     let may_be_filter =
         context.is_after_content && code == 550 || stated.is_some_and(|status| status.subject == 2);
-    if context.is_doubtful
+    if context.is_unreliable
         || is_temporary
         || may_be_filter && !quoted.as_ref().is_some_and(is_bad_address)
         || names_only_others(reply, recipient)
@@ -77,7 +78,7 @@ pub(super) fn describe(
     detail
 }
 
-/// The first 4xx or 5xx reply code, and the text from that code on.
+/// Returns the first 4xx or 5xx reply code in `text`, and the text from that code on.
 pub(super) fn find_reply(text: &str) -> Option<(u16, &str)> {
     let bytes = text.as_bytes();
     (0..bytes.len().saturating_sub(2)).find_map(|at| {
@@ -102,14 +103,14 @@ pub(super) fn find_reply(text: &str) -> Option<(u16, &str)> {
     })
 }
 
-/// The first enhanced status code of a failure.
+/// Returns the first enhanced status code in `text` that is not a success (2.x.x).
 pub(super) fn find_status(text: &str) -> Option<EnhancedCode> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.')
         .filter_map(|word| EnhancedCode::parse(word.trim_end_matches('.')))
         .find(|status| status.class != 2)
 }
 
-/// The words of a text that look like addresses, in lower case.
+/// Returns the words of `text` that look like email addresses, in lower case.
 pub(super) fn addresses(text: &str) -> impl Iterator<Item = String> {
     text.split(|c: char| c.is_whitespace() || "<>()[]\",;:".contains(c))
         .filter_map(|word| {

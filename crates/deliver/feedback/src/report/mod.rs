@@ -21,17 +21,18 @@ use events::{Feedback, Reason};
 use message::Mailbox;
 use message::feedback::{RETURN_PATH_FIELD, parse_return_path_field};
 
-use notice::Notice;
-use parts::{Fields, Part};
+use notice::BounceText;
+use parts::{HeaderFields, Part};
 use status::Outcome;
 
-/// Maximum bytes parsed per report. The report's fields precede the returned message, which may be
-/// large.
+/// Maximum bytes parsed of a bounce or complaint. Its own fields precede the returned message,
+/// which may be large.
 pub const REPORT_BYTES_MAX: usize = 256 * 1024;
-/// Maximum recipients or quoted addresses read per report. A queue item has at most 100 recipients,
-/// and aliases add some.
+/// Maximum recipients or quoted addresses read per bounce or complaint. A queue item has at most
+/// 100 recipients, and aliases add some.
 const ADDRESSES_MAX: usize = 500;
-/// Maximum bytes of report text stored in an event. Same as the limit for a next hop's reply.
+/// Maximum bytes of bounce or complaint text stored in an event. Same as the limit for a next hop's
+/// reply.
 const TEXT_BYTES_MAX: usize = 512;
 
 const STATUS_TYPES: &[&str] = &["message/delivery-status", "message/global-delivery-status"];
@@ -58,13 +59,13 @@ pub(crate) enum Report {
     Other,
 }
 
-/// A report that delivery failed.
+/// A parsed bounce.
 #[derive(PartialEq, Debug, Default)]
 pub(crate) struct Bounce {
     /// The failures listed in the status fields.
     pub(crate) failures: Vec<Failure>,
     /// The human-readable text. `None` if it may also name recipients that did not fail.
-    notice: Option<Notice>,
+    notice: Option<BounceText>,
 }
 
 impl Bounce {
@@ -82,7 +83,8 @@ impl Bounce {
         let has_address = |one: &Failure| one.recipient.is_some() || one.original.is_some();
         let names_others = self.failures.iter().any(has_address) || notice.lists_others(recipients);
         let mut found = notice.failures(recipients);
-        // The other address may be the one that does not exist, behind an alias or a forward.
+        // If the bounce also names another address, that one may be the nonexistent mailbox behind
+        // an alias or a forward. Do not suppress the recipient then.
         let mut is_doubtful = names_others;
         if let Some(sole) = sole.filter(|_| found.is_empty() && !names_others) {
             found.push((sole.to_owned(), notice.failure_of(sole)));
@@ -136,17 +138,17 @@ impl Report {
             part.map(|part| part.text.trim_start())
         };
         let returned = find(RETURNED_TYPES);
-        let returned_header = Fields::parse(returned.unwrap_or_default());
+        let returned_header = HeaderFields::parse(returned.unwrap_or_default());
         if let Some(text) = find(&["message/feedback-report"]) {
-            return complaint(&Fields::parse(text), &returned_header);
+            return complaint(&HeaderFields::parse(text), &returned_header);
         }
         let status = find(STATUS_TYPES);
-        let notice = Notice::new(&header, &parts, returned.is_some());
+        let notice = BounceText::new(&header, &parts, returned.is_some());
         match bounce(status, notice) {
             Report::Other
                 if status.is_none() && !returned_header.get(OUTLOOK_RECIPIENT).is_empty() =>
             {
-                let fields = Fields::parse("Feedback-Type: abuse\nUser-Agent: Outlook.com");
+                let fields = HeaderFields::parse("Feedback-Type: abuse\nUser-Agent: Outlook.com");
                 complaint(&fields, &returned_header)
             }
             report => report,
@@ -154,17 +156,17 @@ impl Report {
     }
 }
 
-/// The addresses that the body of a message mentions.
+/// Returns the email addresses that appear in the body of `message`.
 pub(crate) fn mentioned_addresses(message: &[u8]) -> Vec<Mailbox> {
     let (_, parts) = bounded_parts(message);
     addresses_in(parts.iter().map(|part| part.text.as_str()))
 }
 
-fn bounded_parts(message: &[u8]) -> (Fields, Vec<Part>) {
+fn bounded_parts(message: &[u8]) -> (HeaderFields, Vec<Part>) {
     parts::split(&message[..message.len().min(REPORT_BYTES_MAX)])
 }
 
-fn bounce(status: Option<&str>, notice: Notice) -> Report {
+fn bounce(status: Option<&str>, notice: BounceText) -> Report {
     // Some servers and gateways put the status fields into the text.
     let status = match status {
         Some(text) => status::parse(text),
@@ -181,7 +183,7 @@ fn bounce(status: Option<&str>, notice: Notice) -> Report {
     })
 }
 
-fn complaint(fields: &Fields, returned: &Fields) -> Report {
+fn complaint(fields: &HeaderFields, returned: &HeaderFields) -> Report {
     let feedback_type = keyword(fields.get("Feedback-Type"));
     if !COMPLAINT_TYPES.contains(&feedback_type.as_str()) {
         return Report::Other;
@@ -266,7 +268,7 @@ fn strip_type_prefix(value: &str) -> &str {
     }
 }
 
-/// The first word in lower case, without a comment after it.
+/// Returns the first word of `value` in lower case, without any comment that follows it.
 fn keyword(value: &str) -> String {
     let mut words = value.split(|c: char| c.is_whitespace() || c == '(');
     words.next().unwrap_or_default().to_ascii_lowercase()

@@ -13,40 +13,42 @@ use events::{Feedback, Reason};
 use mail_parser::decoders::html::html_to_text;
 
 use super::diagnostic::{self, DiagnosticContext, addresses, find_reply, find_status, is_role};
-use super::parts::{Fields, Part};
+use super::parts::{HeaderFields, Part};
 use super::{ADDRESSES_MAX, TEXT_BYTES_MAX, one_line};
 
 /// Maximum replies examined per recipient. The first few in a transcript give the cause.
 const REPLIES_MAX: usize = 4;
 
-/// A report's own text, without the message that it quotes.
+/// The human-readable text of a bounce, without the original message that it quotes.
 #[derive(PartialEq, Debug)]
-pub(super) struct Notice {
+pub(super) struct BounceText {
     text: String,
-    /// From and Subject of the report, in lower case.
+    /// The bounce's From field in lower case. `subject` is its Subject field, also in lower case.
     author: String,
     subject: String,
-    /// The domain of the author.
+    /// The domain of the bounce's From address.
     reporter: Arc<str>,
     /// The addresses in `X-Failed-Recipients`.
     failed: BTreeSet<String>,
     returns_message: bool,
 }
 
-/// What a notice says about one recipient.
-pub(super) struct Section {
+/// The part of a bounce's human-readable text that concerns one recipient.
+pub(super) struct RecipientSection {
     pub(super) diagnostic: String,
     pub(super) context: DiagnosticContext,
 }
 
-impl Notice {
-    /// `has_attachment`: one of the parts is the returned message or its header.
-    pub(super) fn new(header: &Fields, parts: &[Part], has_attachment: bool) -> Notice {
+impl BounceText {
+    /// Extracts the human-readable text from a bounce's MIME parts. `has_attachment` is whether one
+    /// of the parts is the returned message or its header.
+    pub(super) fn new(header: &HeaderFields, parts: &[Part], has_attachment: bool) -> BounceText {
         let of_type = |wanted: &'static str| {
             let found = parts.iter().filter(move |part| part.media_type == wanted);
             found.map(|part| part.text.as_str())
         };
-        // Some servers attach the returned body as a second text part.
+        // Use only the first text part, because some servers attach the returned body as a second
+        // one.
         let whole = match of_type("text/plain").find(|text| !text.trim().is_empty()) {
             Some(text) => text.to_owned(),
             None => of_type("text/html")
@@ -61,7 +63,8 @@ impl Notice {
                 returns_message = true;
                 break;
             }
-            // The quoted To field names all recipients, and the subject may have any words.
+            // Skip quoted header fields: the To field names all recipients, and the subject may
+            // contain any words.
             is_quoting |= wording::quotes_header_field(line);
             if !is_quoting {
                 text.extend([line, "\n"]);
@@ -71,7 +74,7 @@ impl Notice {
         let failed = header.get_all("X-Failed-Recipients").flat_map(addresses);
         let author = header.get("From").to_lowercase();
         let address = addresses(&author).last().unwrap_or_default();
-        Notice {
+        BounceText {
             text,
             reporter: one_line(address.rsplit('@').next().unwrap_or_default()),
             author,
@@ -85,7 +88,7 @@ impl Notice {
         &self.text
     }
 
-    /// The domain of the report's author.
+    /// Returns the domain of the bounce's From address.
     pub(super) fn reporter(&self) -> Arc<str> {
         self.reporter.clone()
     }
@@ -108,8 +111,9 @@ impl Notice {
             let is_success = wording::is_success(&self.subject) || wording::is_success(&text);
             return in_subject || in_words || has_reply || self.returns_message && !is_success;
         }
-        // People and ticket systems write such words too, repeat the original subject, and have
-        // numbers like "Suite 400" in their signatures.
+        // The sender is not a mail server, so require stronger evidence. People and ticket systems
+        // also use failure phrases, repeat the original subject, and have numbers like "Suite 400"
+        // in their signatures.
         let is_refusal = |line: &str| {
             find_reply(line).is_some_and(|(code, rest)| {
                 matches!(code, 550..=554) || find_status(rest).is_some()
@@ -119,7 +123,8 @@ impl Notice {
         in_words && has_reply || (in_words || has_reply) && (in_subject || self.returns_message)
     }
 
-    /// Whether `recipient` wrote this notice, which makes it a reply.
+    /// Returns whether `recipient` wrote this message, in which case it is a reply rather than a
+    /// bounce.
     pub(super) fn is_from(&self, recipient: &str) -> bool {
         !wording::is_server(&self.author) && addresses(&self.author).any(|one| one == recipient)
     }
@@ -142,7 +147,7 @@ impl Notice {
         all.any(|one| !recipients.contains(one.as_str()) && !is_role(&one))
     }
 
-    /// The failures of those `recipients` that the notice names.
+    /// Returns the failure details for each of `recipients` that the bounce's text names.
     pub(super) fn failures(&self, recipients: &BTreeSet<&str>) -> Vec<(String, Feedback)> {
         let mut sections = self.sections(recipients);
         let is_listed = |address: &&str| self.failed.contains(*address);
@@ -151,7 +156,7 @@ impl Notice {
             failed.extend(sections.keys());
         }
         let mut whole = self.whole_section();
-        whole.context.is_doubtful |= failed.len() > 1 || !sections.is_empty();
+        whole.context.is_unreliable |= failed.len() > 1 || !sections.is_empty();
         let failure = |address: &str| {
             let section = sections.remove(address);
             (
@@ -162,7 +167,8 @@ impl Notice {
         failed.into_iter().map(failure).collect()
     }
 
-    /// The failure of a recipient whom the notice does not name.
+    /// Returns the failure details for a recipient that the bounce's text does not name, based on
+    /// the whole text.
     pub(super) fn failure_of(&self, recipient: &str) -> Feedback {
         self.describe(&self.whole_section(), recipient)
     }
@@ -173,7 +179,7 @@ impl Notice {
     pub(super) fn sections<'a>(
         &self,
         recipients: &BTreeSet<&'a str>,
-    ) -> BTreeMap<&'a str, Section> {
+    ) -> BTreeMap<&'a str, RecipientSection> {
         let mut lines_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         let (mut shared, mut succeeded) = (Vec::new(), BTreeSet::new());
         let (mut owner, mut lists_successes) = (None, false);
@@ -196,25 +202,26 @@ impl Notice {
         }
         let is_alone = lines_of.len() == 1;
         lines_of.retain(|address, _| !succeeded.contains(address));
-        let shared_section = Section::new(&shared, &shared);
-        // If so, each reply may precede its recipient and end up in the previous recipient's
-        // section.
+        let shared_section = RecipientSection::new(&shared, &shared);
+        // A reply before the first recipient suggests that each reply precedes its recipient, and
+        // so ends up in the previous recipient's section.
         let has_stray_reply = replies(&shared).next().is_some();
         let section = |lines: &[&str]| {
             if is_alone {
-                return Section::new(&self.text.lines().collect::<Vec<_>>(), lines);
+                return RecipientSection::new(&self.text.lines().collect::<Vec<_>>(), lines);
             }
-            let mut section = Section::new(lines, lines);
-            // A list of addresses with one cause for all of them.
+            let mut section = RecipientSection::new(lines, lines);
+            // The section has only addresses, so the bounce lists several recipients with one
+            // shared cause.
             if !section
                 .diagnostic
                 .split(' ')
                 .any(|word| !word.contains('@') && word.len() > 1)
             {
                 section.diagnostic.clone_from(&shared_section.diagnostic);
-                section.context.is_doubtful = true;
+                section.context.is_unreliable = true;
             }
-            section.context.is_doubtful |= has_stray_reply;
+            section.context.is_unreliable |= has_stray_reply;
             section
         };
         lines_of
@@ -223,12 +230,12 @@ impl Notice {
             .collect()
     }
 
-    fn whole_section(&self) -> Section {
+    fn whole_section(&self) -> RecipientSection {
         let lines: Vec<&str> = self.text.lines().collect();
-        Section::new(&lines, &lines)
+        RecipientSection::new(&lines, &lines)
     }
 
-    fn describe(&self, section: &Section, recipient: &str) -> Feedback {
+    fn describe(&self, section: &RecipientSection, recipient: &str) -> Feedback {
         Feedback {
             reporter: self.reporter(),
             ..diagnostic::describe(&section.diagnostic, None, recipient, section.context)
@@ -236,9 +243,10 @@ impl Notice {
     }
 }
 
-impl Section {
-    /// The diagnostic is the first reply in `lines`, or else the start of `prose`.
-    fn new(lines: &[&str], prose: &[&str]) -> Section {
+impl RecipientSection {
+    /// Builds a section. Its diagnostic is the first SMTP reply or status code in `lines`, or else
+    /// the start of `prose`.
+    fn new(lines: &[&str], prose: &[&str]) -> RecipientSection {
         let with_status = || {
             let at = lines.iter().position(|line| find_status(line).is_some())?;
             Some(join(
@@ -250,17 +258,18 @@ impl Section {
         };
         let diagnostic = replies(lines).next().or_else(with_status);
         let text = wording::normalize(&lines.join(" "));
-        Section {
+        RecipientSection {
             diagnostic: diagnostic.unwrap_or_else(|| join(prose.iter().copied())),
             context: DiagnosticContext {
-                is_doubtful: wording::raises_doubt(&text) || has_other_cause(lines),
+                is_unreliable: wording::raises_doubt(&text) || has_other_cause(lines),
                 is_after_content: wording::is_after_content(&text),
             },
         }
     }
 }
 
-/// The SMTP replies that the lines quote. A reply ends with its paragraph or where the next begins.
+/// Returns the SMTP replies quoted in `lines`. A reply ends with its paragraph or where the next
+/// one begins.
 fn replies<'a>(lines: &'a [&str]) -> impl Iterator<Item = String> + 'a {
     let starts = lines.iter().enumerate();
     let starts = starts.filter_map(|(at, line)| Some((at, find_reply(line)?.1)));
@@ -276,7 +285,8 @@ fn replies<'a>(lines: &'a [&str]) -> impl Iterator<Item = String> + 'a {
     })
 }
 
-/// Whether a reply in the lines gives a cause that fits a valid address.
+/// Returns whether a reply in `lines` gives a cause that can also affect a valid address, such as a
+/// full mailbox.
 fn has_other_cause(lines: &[&str]) -> bool {
     replies(lines).any(|reply| {
         let reason = diagnostic::describe(&reply, None, "", DiagnosticContext::default()).reason;

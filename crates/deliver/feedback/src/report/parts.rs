@@ -1,35 +1,35 @@
-//! Splits a report into its MIME parts.
+//! Splits a bounce or complaint into its MIME parts.
 //!
 //! `mail-parser` parses header fields and decodes bodies. Multiparts are split here because
-//! `mail-parser` recurses into attached messages without a depth limit, and reports are untrusted.
+//! `mail-parser` recurses into attached messages without a depth limit, and the input is untrusted.
 
 use mail_parser::decoders::base64::base64_decode;
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use mail_parser::{HeaderName, MessageParser, MimeHeaders};
 
-/// Maximum multipart nesting. A report has one level, and gateways add another.
+/// Maximum multipart nesting depth. A bounce or complaint has one level, and gateways add another.
 const DEPTH_MAX: usize = 3;
-/// Maximum parts read per multipart. A report has three.
+/// Maximum parts read per multipart. A standard bounce or complaint has three.
 const PARTS_MAX: usize = 8;
 
 /// A block of header fields.
 #[derive(Default)]
-pub(super) struct Fields {
+pub(super) struct HeaderFields {
     /// Names and raw values. Only Subject is decoded.
     pub(super) all: Vec<(String, String)>,
     media_type: String,
     boundary: Option<String>,
 }
 
-impl Fields {
-    /// Reads up to the first empty line.
-    pub(super) fn parse(text: &str) -> Fields {
+impl HeaderFields {
+    /// Parses the header fields in `text`, up to the first empty line.
+    pub(super) fn parse(text: &str) -> HeaderFields {
         let block = format!("{}\n\n", split_header(text).0);
         let parser = MessageParser::new()
             .with_mime_headers()
             .header_text(HeaderName::Subject)
             .default_header_raw();
-        let mut fields = Fields::default();
+        let mut fields = HeaderFields::default();
         let Some(message) = parser.parse_headers(block.as_bytes()) else {
             return fields;
         };
@@ -64,23 +64,23 @@ impl Fields {
 
 /// A leaf (non-multipart) MIME part.
 pub(super) struct Part {
-    /// In lower case.
+    /// The part's media type in lower case, such as `text/plain`.
     pub(super) media_type: String,
-    /// Decoded, with LF line ends.
+    /// The part's decoded body, with LF line endings.
     pub(super) text: String,
 }
 
 /// Returns the header and leaf parts of a possibly truncated message. An attached message is one
 /// part.
-pub(super) fn split(message: &[u8]) -> (Fields, Vec<Part>) {
+pub(super) fn split(message: &[u8]) -> (HeaderFields, Vec<Part>) {
     let (text, mut found) = (to_text(message), Vec::new());
     collect(&text, 0, &mut found);
-    (Fields::parse(&text), found)
+    (HeaderFields::parse(&text), found)
 }
 
 fn collect(entity: &str, depth: usize, found: &mut Vec<Part>) {
     let (header, body) = split_header(entity);
-    let fields = Fields::parse(header);
+    let fields = HeaderFields::parse(header);
     let mut media_type = fields.media_type.clone();
     if media_type.starts_with("multipart/") && depth < DEPTH_MAX {
         let boundary = fields.boundary.as_deref();
@@ -110,7 +110,7 @@ fn collect(entity: &str, depth: usize, found: &mut Vec<Part>) {
     found.push(Part { media_type, text });
 }
 
-/// RFC 2046 section 5.1.1.
+/// Splits a multipart body at `boundary` (RFC 2046 section 5.1.1).
 fn split_multipart<'a>(body: &'a str, boundary: &str) -> Vec<&'a str> {
     let mut parts = Vec::new();
     let mut start: Option<usize> = None;

@@ -1,21 +1,21 @@
-//! The status fields of a bounce (RFC 3464, RFC 6533), read leniently: real reports lack fields and
-//! blank lines, or have too many.
+//! Leniently parses the status fields of a bounce (RFC 3464, RFC 6533). Real bounces often have
+//! missing or extra fields and blank lines.
 
 use std::collections::BTreeSet;
 
 use message::EnhancedCode;
 
-use super::notice::Notice;
+use super::notice::BounceText;
 use super::{ADDRESSES_MAX, Failure, address, diagnostic, keyword, one_line, strip_type_prefix};
 
-/// The fields of a report.
+/// The parsed delivery status fields of a bounce.
 #[derive(Default)]
-pub(super) struct Status {
+pub(super) struct DeliveryStatus {
     reporter: String,
     pub(super) recipients: Vec<RecipientFields>,
 }
 
-/// The fields about one recipient.
+/// The delivery status fields for one recipient of a bounce.
 #[derive(Default)]
 pub(super) struct RecipientFields {
     recipient: Option<String>,
@@ -25,7 +25,7 @@ pub(super) struct RecipientFields {
     diagnostic: Option<String>,
 }
 
-/// What the fields say happened to a recipient.
+/// The delivery outcome that a bounce's status fields report for a recipient.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Failed,
@@ -35,11 +35,11 @@ pub(super) enum Outcome {
 }
 
 /// Parses a `message/delivery-status` part.
-pub(super) fn parse(text: &str) -> Status {
-    let mut status = Status::default();
+pub(super) fn parse(text: &str) -> DeliveryStatus {
+    let mut status = DeliveryStatus::default();
     let mut current = RecipientFields::default();
-    // The field that a folded line continues.
-    let mut open = String::new();
+    // Name of the last field, to which a folded continuation line is appended.
+    let mut last_field = String::new();
     let mut follows_blank = false;
     for line in text.lines() {
         if status.recipients.len() + 1 >= ADDRESSES_MAX {
@@ -54,13 +54,13 @@ pub(super) fn parse(text: &str) -> Status {
         follows_blank = is_blank;
         if let Some(field) = current.field(&name) {
             *field = Some(value.trim().to_owned());
-            open = name;
+            last_field = name;
         } else if is_blank || starts_field(line) {
             if name == "reporting-mta" {
                 status.reporter = strip_type_prefix(value).to_owned();
             }
-            open.clear();
-        } else if let Some(Some(value)) = current.field(&open) {
+            last_field.clear();
+        } else if let Some(Some(value)) = current.field(&last_field) {
             value.extend([" ", line.trim()]);
         }
     }
@@ -70,7 +70,7 @@ pub(super) fn parse(text: &str) -> Status {
 
 /// Parses status fields embedded in human-readable text. Such text may contain a line like `Status:
 /// 5` by accident, so only fields next to a recipient count.
-pub(super) fn parse_in_text(text: &str) -> Status {
+pub(super) fn parse_in_text(text: &str) -> DeliveryStatus {
     let mut status = parse(text);
     status.recipients.retain(RecipientFields::has_address);
     status
@@ -86,15 +86,19 @@ fn starts_field(line: &str) -> bool {
             .is_some_and(|(name, _)| is_name(name.trim_end()))
 }
 
-impl Status {
+impl DeliveryStatus {
     /// Returns the failed recipients. Missing diagnostics are taken from `notice`.
-    pub(super) fn failures(&self, notice: &Notice) -> Vec<Failure> {
+    pub(super) fn failures(&self, notice: &BounceText) -> Vec<Failure> {
         let failed = || {
             self.recipients
                 .iter()
                 .filter(|one| one.outcome() == Outcome::Failed)
         };
-        let addresses: Vec<String> = self.recipients.iter().map(RecipientFields::key).collect();
+        let addresses: Vec<String> = self
+            .recipients
+            .iter()
+            .map(RecipientFields::lowercase_address)
+            .collect();
         let addresses: BTreeSet<&str> = addresses.iter().map(String::as_str).collect();
         let sections = notice.sections(&addresses);
         let reporter = match self.reporter.as_str() {
@@ -102,7 +106,7 @@ impl Status {
             reporter => one_line(reporter),
         };
         let failure = |fields: &RecipientFields| {
-            let key = fields.key();
+            let key = fields.lowercase_address();
             let section = sections.get(key.as_str());
             let stated = EnhancedCode::parse(&keyword(value(&fields.status)));
             let text = match (strip_type_prefix(value(&fields.diagnostic)), section) {
@@ -164,8 +168,9 @@ impl RecipientFields {
         self.recipient.is_some() || self.original.is_some()
     }
 
-    /// The address in lower case; empty if there is no valid one.
-    fn key(&self) -> String {
+    /// Returns the recipient's address in lower case, or an empty string if it has no valid
+    /// address.
+    fn lowercase_address(&self) -> String {
         let found = address(value(&self.recipient)).or_else(|| address(value(&self.original)));
         found.map_or_else(String::new, |one| one.to_string().to_lowercase())
     }

@@ -1,4 +1,4 @@
-//! Reports written for these tests, in the shapes that common servers use.
+//! Tests the parser on hand-written bounces and complaints in the formats of common servers.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -152,7 +152,7 @@ fn a_complaint_gives_recipients_and_return_paths() {
     );
 }
 
-/// The complaints that the ARF parser of `mail-auth` loses in part or entirely.
+/// Covers complaints that the ARF parser of `mail-auth` would drop in part or entirely.
 #[test]
 fn complaints_keep_every_recipient_and_feedback_type() {
     let both = &["bob@else.example", "redacted"][..];
@@ -172,8 +172,8 @@ fn complaints_keep_every_recipient_and_feedback_type() {
     }
 }
 
-/// No test can call the ARF parser of `mail-auth`, because its `report` feature is off. This one
-/// fails on an upgrade instead.
+/// Fails when `mail-auth` is upgraded, as a reminder to recheck the gaps in its ARF parser. No test
+/// can call that parser directly, because its `report` feature is disabled.
 #[test]
 fn arf_gaps_were_checked_against_the_locked_mail_auth() {
     let lock = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../Cargo.lock");

@@ -11,7 +11,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-pub fn item(number: u32) -> ItemId {
+pub fn item_id(number: u32) -> ItemId {
     ItemId {
         message: Ulid::from_bytes([1; 16]),
         number,
@@ -30,7 +30,7 @@ pub fn handout(number: u32, token: u64, session: u64, recipients: &[u32]) -> v1:
         ..Default::default()
     };
     v1::Handout {
-        item: Some(item(number).to_wire()),
+        item: Some(item_id(number).to_wire()),
         token,
         session,
         message: Some(message),
@@ -46,26 +46,26 @@ fn fence_timeout_blocks_transactions_and_final_dots() {
     leased.open_session(0, 5, start);
     for number in 1..=3 {
         assert_eq!(
-            leased.accept_handout(item(number), 0, 1, &handout(number, 7, 5, &[0])),
+            leased.accept_handout(item_id(number), 0, 1, &handout(number, 7, 5, &[0])),
             HandoutOutcome::New
         );
     }
-    assert_eq!(leased.begin(item(1), start), Ok(()));
-    assert_eq!(leased.begin(item(2), start), Ok(()));
+    assert_eq!(leased.begin(item_id(1), start), Ok(()));
+    assert_eq!(leased.begin(item_id(2), start), Ok(()));
     assert_eq!(
-        leased.pass_dot(item(1), start + FENCE_TIMEOUT / 2),
+        leased.pass_dot(item_id(1), start + FENCE_TIMEOUT / 2),
         Ok((7, 5))
     );
     let late = start + FENCE_TIMEOUT;
-    assert_eq!(leased.pass_dot(item(2), late), Err(StopReason::Fenced));
-    assert_eq!(leased.begin(item(3), late), Err(StopReason::Fenced));
+    assert_eq!(leased.pass_dot(item_id(2), late), Err(StopReason::Fenced));
+    assert_eq!(leased.begin(item_id(3), late), Err(StopReason::Fenced));
     // An item past its final dot is carried over to the next lease session.
-    assert_eq!(leased.past_dot(0).len(), 1);
+    assert_eq!(leased.items_past_final_dot(0).len(), 1);
     // A confirmation counts from when the request was sent, not from when the response arrived.
     leased.confirm_session(0, 5, start + Duration::from_secs(5));
-    assert_eq!(leased.begin(item(3), late), Ok(()));
+    assert_eq!(leased.begin(item_id(3), late), Ok(()));
     assert_eq!(
-        leased.begin(item(3), late + Duration::from_secs(5)),
+        leased.begin(item_id(3), late + Duration::from_secs(5)),
         Err(StopReason::Fenced)
     );
 }
@@ -75,23 +75,23 @@ fn a_dead_session_stays_dead() {
     let now = self::now();
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leased.open_session(0, 5, now);
-    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
+    leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0]));
     leased.end_session(0);
     leased.confirm_session(0, 5, now);
-    assert_eq!(leased.begin(item(1), now), Err(StopReason::Fenced));
+    assert_eq!(leased.begin(item_id(1), now), Err(StopReason::Fenced));
     leased.open_session(0, 6, now);
     assert_eq!(
-        leased.begin(item(1), now),
+        leased.begin(item_id(1), now),
         Err(StopReason::Fenced),
         "granted under another lease session"
     );
     // The queue leases the item again, and the attempt continues under the new token.
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &handout(1, 8, 6, &[0])),
+        leased.accept_handout(item_id(1), 0, 1, &handout(1, 8, 6, &[0])),
         HandoutOutcome::Known
     );
-    assert_eq!(leased.begin(item(1), now), Ok(()));
-    assert_eq!(leased.begin_settle(item(1), true), Some((8, 6)));
+    assert_eq!(leased.begin(item_id(1), now), Ok(()));
+    assert_eq!(leased.begin_settle(item_id(1), true), Some((8, 6)));
 }
 
 /// A late response to a deferral arrives after the item was leased again. It must not erase the
@@ -101,20 +101,21 @@ fn stale_settle_response_does_not_affect_next_attempt() {
     let now = self::now();
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leased.open_session(0, 5, now);
-    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
-    assert_eq!(leased.pass_dot(item(1), now), Ok((7, 5)));
-    assert_eq!(leased.begin_settle(item(1), false), Some((7, 5)));
+    leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0]));
+    assert_eq!(leased.pass_dot(item_id(1), now), Ok((7, 5)));
+    assert_eq!(leased.begin_settle(item_id(1), false), Some((7, 5)));
     let next = handout(1, 9, 5, &[0]);
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &next),
+        leased.accept_handout(item_id(1), 0, 1, &next),
         HandoutOutcome::New
     );
-    assert_eq!(leased.pass_dot(item(1), now), Ok((9, 5)));
-    assert_eq!(leased.settled(item(1), 7), SettleAck::Stale);
-    assert_eq!(leased.begin_settle(item(1), true), Some((9, 5)));
-    // The deferral must not be settled under the grant of the success.
-    assert_eq!(leased.settled(item(1), 7), SettleAck::Stale);
-    assert_eq!(leased.settled(item(1), 9), SettleAck::Over);
+    assert_eq!(leased.pass_dot(item_id(1), now), Ok((9, 5)));
+    assert_eq!(leased.handle_settle_ack(item_id(1), 7), SettleAck::Stale);
+    assert_eq!(leased.begin_settle(item_id(1), true), Some((9, 5)));
+    // A late response to the first attempt's deferral (token 7) must not complete the second
+    // attempt's settle (token 9).
+    assert_eq!(leased.handle_settle_ack(item_id(1), 7), SettleAck::Stale);
+    assert_eq!(leased.handle_settle_ack(item_id(1), 9), SettleAck::Over);
 }
 
 #[test]
@@ -122,15 +123,15 @@ fn results_are_resettled_under_newer_grant() {
     let now = self::now();
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leased.open_session(0, 5, now);
-    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
-    leased.begin_settle(item(1), true);
+    leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0]));
+    leased.begin_settle(item_id(1), true);
     let again = handout(1, 9, 5, &[0]);
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &again),
+        leased.accept_handout(item_id(1), 0, 1, &again),
         HandoutOutcome::Known
     );
     let (token, session) = (9, 5);
-    let settled = leased.settled(item(1), 7);
+    let settled = leased.handle_settle_ack(item_id(1), 7);
     assert_eq!(settled, SettleAck::Regranted { token, session });
 }
 
@@ -139,17 +140,17 @@ fn changed_recipients_revoke_running_attempt() {
     let now = self::now();
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leased.open_session(0, 5, now);
-    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0, 1]));
-    leased.begin(item(1), now).expect("live");
+    leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0, 1]));
+    leased.begin(item_id(1), now).expect("live");
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0, 1])),
+        leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0, 1])),
         HandoutOutcome::Known
     );
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &handout(1, 9, 5, &[1])),
+        leased.accept_handout(item_id(1), 0, 1, &handout(1, 9, 5, &[1])),
         HandoutOutcome::Refused
     );
-    assert_eq!(leased.pass_dot(item(1), now), Err(StopReason::Revoked));
+    assert_eq!(leased.pass_dot(item_id(1), now), Err(StopReason::Revoked));
 }
 
 /// A stalled node loses an item and then gets it back. The new grant must not be dropped with the
@@ -159,32 +160,32 @@ fn revoked_item_resumes_when_granted_again() {
     let now = self::now();
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leased.open_session(0, 5, now);
-    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
-    leased.revoke(item(1));
-    // The revoked grant itself, sent once more, changes nothing.
+    leased.accept_handout(item_id(1), 0, 1, &handout(1, 7, 5, &[0]));
+    leased.revoke(item_id(1));
+    // Receiving the revoked lease grant again does not make the item sendable.
     let old = handout(1, 7, 5, &[0]);
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &old),
+        leased.accept_handout(item_id(1), 0, 1, &old),
         HandoutOutcome::Known
     );
-    assert_eq!(leased.begin(item(1), now), Err(StopReason::Revoked));
+    assert_eq!(leased.begin(item_id(1), now), Err(StopReason::Revoked));
     // The next grant arrives after the attempt was stopped but before it was abandoned.
     let next = handout(1, 9, 5, &[0]);
     assert_eq!(
-        leased.accept_handout(item(1), 0, 1, &next),
+        leased.accept_handout(item_id(1), 0, 1, &next),
         HandoutOutcome::Known
     );
     assert_eq!(
-        leased.give_up(item(1), StopReason::Revoked),
+        leased.give_up(item_id(1), StopReason::Revoked),
         Some((0, 9, 5))
     );
 
-    leased.accept_handout(item(2), 0, 1, &handout(2, 7, 5, &[0]));
-    leased.revoke(item(2));
-    leased.accept_handout(item(2), 0, 1, &handout(2, 9, 5, &[0]));
-    assert_eq!(leased.begin(item(2), now), Ok(()));
-    assert_eq!(leased.pass_dot(item(2), now), Ok((9, 5)));
-    leased.accept_handout(item(3), 0, 1, &handout(3, 7, 5, &[0]));
-    leased.revoke(item(3));
-    assert_eq!(leased.give_up(item(3), StopReason::Revoked), None);
+    leased.accept_handout(item_id(2), 0, 1, &handout(2, 7, 5, &[0]));
+    leased.revoke(item_id(2));
+    leased.accept_handout(item_id(2), 0, 1, &handout(2, 9, 5, &[0]));
+    assert_eq!(leased.begin(item_id(2), now), Ok(()));
+    assert_eq!(leased.pass_dot(item_id(2), now), Ok((9, 5)));
+    leased.accept_handout(item_id(3), 0, 1, &handout(3, 7, 5, &[0]));
+    leased.revoke(item_id(3));
+    assert_eq!(leased.give_up(item_id(3), StopReason::Revoked), None);
 }

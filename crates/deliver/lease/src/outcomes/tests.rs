@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use super::*;
-use crate::leased::tests::{handout, item, now};
+use crate::leased::tests::{handout, item_id, now};
 use crate::{FENCE_TIMEOUT, HandoutOutcome, KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX};
 
 /// An in-memory journal and the items of lease session 5.
@@ -56,14 +56,15 @@ impl Stores for Node {
 
 impl Node {
     /// Creates a node with items 1 to `count` in a transaction, under token 7.
-    fn sending(count: u32) -> Node {
+    fn with_items_in_transaction(count: u32) -> Node {
         let now = now();
         let mut leased = LeasedItems::new(FENCE_TIMEOUT);
         leased.open_session(0, 5, now);
         for number in 1..=count {
-            let taken = leased.accept_handout(item(number), 0, 1, &handout(number, 7, 5, &[0, 1]));
+            let taken =
+                leased.accept_handout(item_id(number), 0, 1, &handout(number, 7, 5, &[0, 1]));
             assert_eq!(taken, HandoutOutcome::New);
-            assert_eq!(leased.begin(item(number), now), Ok(()));
+            assert_eq!(leased.begin(item_id(number), now), Ok(()));
         }
         Node {
             leased,
@@ -73,7 +74,7 @@ impl Node {
     }
 }
 
-fn results(number: u32, verdicts: &[v1::Verdict]) -> v1::SettleRequest {
+fn settle_request(number: u32, verdicts: &[v1::Verdict]) -> v1::SettleRequest {
     let results = verdicts.iter().zip(0..).map(|(verdict, recipient)| {
         let mut result = v1::RecipientResult {
             recipient,
@@ -83,53 +84,66 @@ fn results(number: u32, verdicts: &[v1::Verdict]) -> v1::SettleRequest {
         result
     });
     v1::SettleRequest {
-        item: Some(item(number).to_wire()),
+        item: Some(item_id(number).to_wire()),
         results: results.collect(),
         ..Default::default()
     }
 }
 
-const LATER: [v1::Verdict; 2] = [v1::Verdict::Deferred; 2];
-const PART: [v1::Verdict; 2] = [v1::Verdict::Delivered, v1::Verdict::Deferred];
+const ALL_DEFERRED: [v1::Verdict; 2] = [v1::Verdict::Deferred; 2];
+const PARTLY_DELIVERED: [v1::Verdict; 2] = [v1::Verdict::Delivered, v1::Verdict::Deferred];
 
 #[test]
 fn item_is_journaled_from_final_dot_until_settled() {
-    let mut node = Node::sending(1);
+    let mut node = Node::with_items_in_transaction(1);
     let now = node.now;
-    let grant = pass_dot(&mut node, item(1), results(1, &LATER), now);
+    let grant = prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now);
     assert_eq!(grant, Ok((7, 5)));
-    assert_eq!(node.journal[&item(1)].token, 7);
+    assert_eq!(node.journal[&item_id(1)].token, 7);
     assert_eq!(
-        begin_next_transaction(&mut node, item(1), results(1, &PART), now),
+        begin_next_transaction(
+            &mut node,
+            item_id(1),
+            settle_request(1, &PARTLY_DELIVERED),
+            now
+        ),
         Ok(())
     );
-    assert!(any_delivered(&node.journal[&item(1)].results));
+    assert!(any_delivered(&node.journal[&item_id(1)].results));
 
-    let asked = finish(&mut node, item(1), results(1, &PART)).unwrap();
-    assert_eq!((asked.token, asked.session), (7, 5));
-    assert_eq!(node.journal[&item(1)], asked);
+    let request =
+        finish_attempt(&mut node, item_id(1), settle_request(1, &PARTLY_DELIVERED)).unwrap();
+    assert_eq!((request.token, request.session), (7, 5));
+    assert_eq!(node.journal[&item_id(1)], request);
     assert_eq!(
-        handle_settle_response(&mut node, asked),
-        SettleFollowUp::Over { first: false }
+        handle_settle_response(&mut node, request),
+        SettleFollowUp::Over {
+            was_recovered: false
+        }
     );
     assert!(node.journal.is_empty() && node.leased.is_empty());
 }
 
 #[test]
 fn fenced_final_dot_is_not_journaled() {
-    let mut node = Node::sending(1);
+    let mut node = Node::with_items_in_transaction(1);
     let late = node.now + FENCE_TIMEOUT;
-    let held_back = pass_dot(&mut node, item(1), results(1, &LATER), late);
+    let held_back = prepare_final_dot(
+        &mut node,
+        item_id(1),
+        settle_request(1, &ALL_DEFERRED),
+        late,
+    );
     assert_eq!(held_back, Err(FinalDotError::Stop(StopReason::Fenced)));
     assert!(node.journal.is_empty());
 }
 
 #[test]
 fn shutdown_releases_only_items_before_final_dot() {
-    let mut node = Node::sending(2);
+    let mut node = Node::with_items_in_transaction(2);
     let now = node.now;
-    pass_dot(&mut node, item(1), results(1, &LATER), now).unwrap();
-    let last = leave(&mut node);
+    prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now).unwrap();
+    let last = prepare_shutdown(&mut node);
     assert_eq!((last.releases.len(), last.in_doubt.len()), (1, 1));
     let in_doubt = &last.in_doubt[0];
     assert!(!in_doubt.release && in_doubt.results.len() == 2);
@@ -139,23 +153,26 @@ fn shutdown_releases_only_items_before_final_dot() {
 
 #[test]
 fn next_host_clears_journal_and_requires_live_session() {
-    let mut node = Node::sending(1);
+    let mut node = Node::with_items_in_transaction(1);
     let now = node.now;
-    pass_dot(&mut node, item(1), results(1, &LATER), now).unwrap();
-    assert_eq!(begin_next_host(&mut node, item(1), now), Ok(()));
+    prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now).unwrap();
+    assert_eq!(begin_next_host(&mut node, item_id(1), now), Ok(()));
     assert!(node.journal.is_empty());
     let late = now + FENCE_TIMEOUT + Duration::from_secs(1);
     assert_eq!(
-        begin_next_host(&mut node, item(1), late),
+        begin_next_host(&mut node, item_id(1), late),
         Err(StopReason::Fenced)
     );
 }
 
 #[test]
 fn recovered_results_are_flagged_when_settled() {
-    let mut node = Node::sending(0);
+    let mut node = Node::with_items_in_transaction(0);
     let mut leases = Leases::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX);
-    let (got, unknown) = (results(1, &PART), results(2, &LATER));
+    let (got, unknown) = (
+        settle_request(1, &PARTLY_DELIVERED),
+        settle_request(2, &ALL_DEFERRED),
+    );
     let first = restore_journal(
         &mut node.leased,
         &mut leases,
@@ -163,28 +180,41 @@ fn recovered_results_are_flagged_when_settled() {
         vec![unknown],
     );
     assert_eq!(first[..], *std::slice::from_ref(&got));
-    assert_eq!(node.leased.in_doubt(), [item(2)]);
+    assert_eq!(node.leased.ambiguous_items(), [item_id(2)]);
     assert_eq!(
         handle_settle_response(&mut node, got.clone()),
-        SettleFollowUp::Over { first: true }
+        SettleFollowUp::Over {
+            was_recovered: true
+        }
     );
     assert_eq!(
         handle_settle_response(&mut node, got),
-        SettleFollowUp::Over { first: false }
+        SettleFollowUp::Over {
+            was_recovered: false
+        }
     );
 }
 
 #[test]
 fn results_are_settled_when_another_transaction_may_not_begin() {
-    let mut node = Node::sending(1);
-    let (now, part) = (node.now, results(1, &PART));
-    let more = TransactionEnd::Answered { more: true };
+    let mut node = Node::with_items_in_transaction(1);
+    let (now, part) = (node.now, settle_request(1, &PARTLY_DELIVERED));
+    let more = TransactionEnd::Answered {
+        has_more_recipients: true,
+    };
     for (at, expected) in [
         (now, NextStep::NextTransaction),
         (now + FENCE_TIMEOUT, NextStep::Settle),
     ] {
-        let next = after_transaction(&mut node, item(1), more, &part.results, || part.clone(), at);
+        let next = after_transaction(
+            &mut node,
+            item_id(1),
+            more,
+            &part.results,
+            || part.clone(),
+            at,
+        );
         assert_eq!(next, expected);
-        assert!(any_delivered(&node.journal[&item(1)].results));
+        assert!(any_delivered(&node.journal[&item_id(1)].results));
     }
 }

@@ -1,4 +1,5 @@
-//! Tests for lane parking hints.
+//! Tests for the hints that pause and resume leasing for a lane (one destination, tenant and
+//! class).
 
 use super::*;
 use crate::parks::PENDING_PARKS_MAX;
@@ -14,29 +15,34 @@ fn lane(shard: u32, tenant: &str) -> Lane {
 
 impl Harness {
     fn busy_hints(&mut self, address: &str, room: usize) -> Vec<v1::DestinationBusy> {
-        let hints = self.leases.hints(address, room, self.now);
-        let word = |effect: Effect| match effect {
+        let hints = self.leases.take_hints(address, room, self.now);
+        let unwrap_busy = |effect: Effect| match effect {
             Effect::Send(_, Request::Busy(busy)) => busy,
             other => panic!("{other:?}"),
         };
-        hints.into_iter().map(word).collect()
+        hints.into_iter().map(unwrap_busy).collect()
     }
 }
 
 #[test]
 fn park_is_sent_once_to_shard_leader_only() {
-    let mut world = Harness::open();
-    let leaders = [(0, Some(QUEUE.to_owned())), (1, Some(OTHER.to_owned()))];
-    world.leases.topology(&leaders, 2);
-    world.link(OTHER);
+    let mut harness = Harness::open();
+    let leaders = [
+        (0, Some(QUEUE_ADDRESS.to_owned())),
+        (1, Some(OTHER_QUEUE_ADDRESS.to_owned())),
+    ];
+    harness.leases.set_topology(&leaders, 2);
+    harness.link(OTHER_QUEUE_ADDRESS);
     let full = Pause {
         text: "enough in hand".into(),
         ..pause(2 * SECOND)
     };
-    world.leases.park(lane(1, "news"), Some(full));
-    world.leases.park(lane(9, "news"), Some(pause(SECOND)));
-    assert!(world.busy_hints(QUEUE, 9).is_empty());
-    let told = v1::DestinationBusy {
+    harness.leases.set_lane_pause(lane(1, "news"), Some(full));
+    harness
+        .leases
+        .set_lane_pause(lane(9, "news"), Some(pause(SECOND)));
+    assert!(harness.busy_hints(QUEUE_ADDRESS, 9).is_empty());
+    let expected = v1::DestinationBusy {
         destination: "big.example".into(),
         for_ms: 2_000,
         answers: true,
@@ -47,32 +53,36 @@ fn park_is_sent_once_to_shard_leader_only() {
             class: "bulk".into(),
         }),
     };
-    assert_eq!(world.busy_hints(OTHER, 9), [told]);
-    assert!(world.leases.links[OTHER].parks.is_empty());
-    world.link(OTHER);
-    assert!(world.busy_hints(OTHER, 9).is_empty());
+    assert_eq!(harness.busy_hints(OTHER_QUEUE_ADDRESS, 9), [expected]);
+    assert!(harness.leases.links[OTHER_QUEUE_ADDRESS].parks.is_empty());
+    harness.link(OTHER_QUEUE_ADDRESS);
+    assert!(harness.busy_hints(OTHER_QUEUE_ADDRESS, 9).is_empty());
 }
 
 #[test]
 fn latest_lane_hint_wins_and_waits_for_capacity() {
-    let mut world = Harness::open();
-    world.leases.park(lane(0, "news"), Some(pause(SECOND)));
-    world.leases.park(lane(0, "shop"), None);
-    world.leases.park(lane(0, "news"), None);
-    world.leases.park(lane(0, "shop"), Some(pause(3 * SECOND)));
-    assert_eq!(world.hints(1), ["busy big.example 0 answers"]);
-    assert_eq!(world.hints(9), ["busy big.example 3000 answers"]);
+    let mut harness = Harness::open();
+    harness
+        .leases
+        .set_lane_pause(lane(0, "news"), Some(pause(SECOND)));
+    harness.leases.set_lane_pause(lane(0, "shop"), None);
+    harness.leases.set_lane_pause(lane(0, "news"), None);
+    harness
+        .leases
+        .set_lane_pause(lane(0, "shop"), Some(pause(3 * SECOND)));
+    assert_eq!(harness.hints(1), ["busy big.example 0 answers"]);
+    assert_eq!(harness.hints(9), ["busy big.example 3000 answers"]);
 }
 
 #[test]
-fn parks_that_wait_are_bounded_and_leave_room_for_wakes() {
-    let mut world = Harness::open();
+fn pending_lane_pauses_are_bounded_and_leave_room_for_resumes() {
+    let mut harness = Harness::open();
     for n in 0..=PENDING_PARKS_MAX {
         let lane = lane(0, &n.to_string());
-        world.leases.park(lane, Some(pause(SECOND)));
+        harness.leases.set_lane_pause(lane, Some(pause(SECOND)));
     }
-    world.leases.park(lane(0, "news"), None);
-    let busy_hints = world.busy_hints(QUEUE, usize::MAX);
+    harness.leases.set_lane_pause(lane(0, "news"), None);
+    let busy_hints = harness.busy_hints(QUEUE_ADDRESS, usize::MAX);
     assert_eq!(busy_hints.len(), PENDING_PARKS_MAX + 1);
     assert_eq!(busy_hints[PENDING_PARKS_MAX].for_ms, 0);
 }

@@ -1,4 +1,5 @@
-//! The outbox against scripted receivers, in simulated time.
+//! Tests webhook batching, retries and dead-lettering against scripted receivers, in simulated
+//! time.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -15,7 +16,7 @@ fn id(index: u64) -> EventId {
     }
 }
 
-/// Events 2n and 2n + 1 belong to one message.
+/// Builds the event at `index`. Events 2n and 2n + 1 belong to the same message.
 fn event(index: u64) -> Arc<Event> {
     let message = format!("{:026}", index / 2).parse().unwrap();
     Arc::new(Event {
@@ -26,31 +27,31 @@ fn event(index: u64) -> Arc<Event> {
 }
 
 #[derive(Default)]
-struct Run {
-    dead: Vec<u64>,
+struct RunStats {
+    dead_letters: Vec<u64>,
     requests: u32,
     elapsed: Duration,
 }
 
 /// Sends the events 1 to `count`, and checks the order and the cursor at every step.
-fn run(count: u64, mut receiver: impl FnMut(&[u64], &Run) -> Verdict) -> Run {
+fn run(count: u64, mut receiver: impl FnMut(&[u64], &RunStats) -> Verdict) -> RunStats {
     let start = Instant::now();
     let mut outbox = Outbox::new(id(0), 100, Duration::ZERO);
-    let mut run = Run::default();
+    let mut run = RunStats::default();
     let mut done = HashSet::from([0]);
     let mut checked = 0;
     while checked < count {
         assert!(run.requests < 100_000, "stuck after event {checked}");
         let now = start + run.elapsed;
         if outbox.has_room() {
-            let from = outbox.read_to().index;
+            let from = outbox.read_position().index;
             let to = count.min(from + 256);
             outbox.push((from + 1..=to).map(event).collect(), id(to), now);
         }
         match outbox.step(now) {
             Step::Wait(_) => panic!("events are pending"),
             Step::SetAside(event) => {
-                run.dead.push(event.id.index);
+                run.dead_letters.push(event.id.index);
                 done.insert(event.id.index);
                 outbox.on_dead_letter_result(true);
             }
@@ -101,7 +102,7 @@ fn outage_causes_no_dead_letters_and_backlog_drains_quickly() {
             let run = run(5_000, |_, run| {
                 fail_if(run.elapsed < outage || rng.random_bool(0.3), verdict)
             });
-            assert!(run.dead.is_empty(), "seed {seed}");
+            assert!(run.dead_letters.is_empty(), "seed {seed}");
             assert!(run.requests < 200, "seed {seed}: {}", run.requests);
             assert!(run.elapsed < outage + BACKOFF_MAX * 10, "seed {seed}");
         }
@@ -114,7 +115,7 @@ fn one_broken_server_of_two_makes_no_dead_letters() {
         let run = run(500, |_, run| {
             fail_if(run.requests < 30 || run.requests & 1 == phase, Refused)
         });
-        assert!(run.dead.is_empty());
+        assert!(run.dead_letters.is_empty());
     }
 }
 
@@ -129,14 +130,14 @@ fn only_poison_events_become_dead_letters() {
                 false => fail_if(rng.random_bool(noise), Unavailable),
             }
         });
-        assert_eq!(run.dead, poison);
+        assert_eq!(run.dead_letters, poison);
     }
 }
 
 #[test]
 fn batches_shrink_to_receiver_size_limit() {
     let run = run(3_000, |batch, _| fail_if(batch.len() > 30, TooLarge));
-    assert!(run.dead.is_empty() && run.elapsed.is_zero());
+    assert!(run.dead_letters.is_empty() && run.elapsed.is_zero());
     assert!(run.requests < 200, "{}", run.requests);
 }
 

@@ -84,19 +84,19 @@ pub(super) struct HashedBody {
 /// Canonicalizes and hashes a body incrementally.
 pub(super) struct BodyHasher {
     form: Canonicalization,
-    /// Pending line endings, hashed only if more content follows.
-    line_ends: u64,
-    /// Pending whitespace, hashed only if more content follows on the line.
-    space: bool,
+    /// Number of pending line endings, which are hashed only if more content follows.
+    pending_line_ends: u64,
+    /// Whether whitespace is pending. It is hashed only if more content follows on the line.
+    pending_space: bool,
     /// Whether the previous chunk ended with CR.
-    cr: bool,
+    pending_cr: bool,
     /// Whether the body has any non-empty line.
     has_content: bool,
-    sink: Sink,
+    sink: HashWriter,
 }
 
 /// Hashes canonical bytes, and saves the hash at each requested prefix length.
-struct Sink {
+struct HashWriter {
     context: Context,
     buffer: Vec<u8>,
     bytes_hashed: u64,
@@ -109,11 +109,11 @@ impl BodyHasher {
     pub(super) fn new(form: Canonicalization) -> BodyHasher {
         BodyHasher {
             form,
-            line_ends: 0,
-            space: false,
-            cr: false,
+            pending_line_ends: 0,
+            pending_space: false,
+            pending_cr: false,
             has_content: false,
-            sink: Sink {
+            sink: HashWriter {
                 context: Context::new(&SHA256),
                 buffer: Vec::with_capacity(BUFFER_BYTES),
                 bytes_hashed: 0,
@@ -125,24 +125,25 @@ impl BodyHasher {
 
     pub(super) fn push(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
-            if std::mem::take(&mut self.cr) {
+            if std::mem::take(&mut self.pending_cr) {
                 if let Some(rest) = chunk.strip_prefix(b"\n") {
-                    (self.line_ends, self.space) = (self.line_ends + 1, false);
+                    (self.pending_line_ends, self.pending_space) =
+                        (self.pending_line_ends + 1, false);
                     chunk = rest;
                     continue;
                 }
-                self.data(b"\r");
+                self.write_content(b"\r");
             }
             let end = memchr(b'\r', chunk);
-            self.within_line(&chunk[..end.unwrap_or(chunk.len())]);
-            self.cr = end.is_some();
+            self.push_line_fragment(&chunk[..end.unwrap_or(chunk.len())]);
+            self.pending_cr = end.is_some();
             chunk = &chunk[end.map_or(chunk.len(), |end| end + 1)..];
         }
     }
 
     pub(super) fn finish(mut self) -> HashedBody {
-        if self.cr {
-            self.data(b"\r");
+        if self.pending_cr {
+            self.write_content(b"\r");
         }
         // An empty body canonicalizes to CRLF under simple, and to nothing under relaxed.
         if self.has_content || self.form == Canonicalization::Simple {
@@ -158,12 +159,12 @@ impl BodyHasher {
         }
     }
 
-    fn within_line(&mut self, text: &[u8]) {
+    fn push_line_fragment(&mut self, text: &[u8]) {
         let Some((first, rest)) = text.split_first() else {
             return;
         };
         if self.form == Canonicalization::Simple {
-            return self.data(text);
+            return self.write_content(text);
         }
         // Most lines are already canonical. The check is branch-free so that the compiler can
         // vectorize it.
@@ -172,22 +173,22 @@ impl BodyHasher {
             found | (*b == b'\t') | ((*a == b' ') & (*b == b' '))
         });
         if !to_reduce && !matches!(first, b' ' | b'\t') && !text.ends_with(b" ") {
-            return self.data(text);
+            return self.write_content(text);
         }
         for (number, word) in text.split(|byte| matches!(byte, b' ' | b'\t')).enumerate() {
-            self.space |= number > 0;
+            self.pending_space |= number > 0;
             if !word.is_empty() {
-                self.data(word);
+                self.write_content(word);
             }
         }
     }
 
     /// Hashes `text`, preceded by any pending line endings and whitespace.
-    fn data(&mut self, text: &[u8]) {
-        for _ in 0..std::mem::take(&mut self.line_ends) {
+    fn write_content(&mut self, text: &[u8]) {
+        for _ in 0..std::mem::take(&mut self.pending_line_ends) {
             self.sink.write(b"\r\n");
         }
-        if std::mem::take(&mut self.space) {
+        if std::mem::take(&mut self.pending_space) {
             self.sink.write(b" ");
         }
         self.has_content = true;
@@ -195,7 +196,7 @@ impl BodyHasher {
     }
 }
 
-impl Sink {
+impl HashWriter {
     fn write(&mut self, bytes: &[u8]) {
         for part in bytes.chunks(BUFFER_BYTES) {
             if self.buffer.len() + part.len() > BUFFER_BYTES {

@@ -13,7 +13,7 @@ use crate::header::Field;
 pub(super) struct FieldIndex<'a> {
     fields: &'a [Field<'a>],
     /// Field positions by lower-case name, from top to bottom.
-    places: HashMap<Vec<u8>, Vec<usize>>,
+    positions: HashMap<Vec<u8>, Vec<usize>>,
 }
 
 /// Security-relevant header fields that a signature does not cover.
@@ -23,7 +23,7 @@ pub(super) struct UnsignedFields {
     pub(super) from: bool,
     /// Whether a Content-Type other than plain text is unsigned. Appended text could then hide the
     /// signed content.
-    pub(super) structure: bool,
+    pub(super) content_type: bool,
 }
 
 impl<'a> FieldIndex<'a> {
@@ -33,11 +33,14 @@ impl<'a> FieldIndex<'a> {
             let name = field.name.to_ascii_lowercase();
             places.entry(name).or_default().push(place);
         }
-        FieldIndex { fields, places }
+        FieldIndex {
+            fields,
+            positions: places,
+        }
     }
 
     /// Computes the header hash for the signature at field index `signature_index`, and reports
-    /// what it leaves unsigned.
+    /// which security-relevant fields the signature leaves unsigned.
     pub(super) fn hash(
         &self,
         signature: &Signature,
@@ -49,25 +52,30 @@ impl<'a> FieldIndex<'a> {
         for name in signature.fields.split(':').map(str::trim_ascii) {
             // RFC 6376 section 5.4.2: use each field once, from the bottom up. Names without a
             // field contribute nothing.
-            let Some(all) = self.places.get(name.as_bytes()) else {
+            let Some(all) = self.positions.get(name.as_bytes()) else {
                 continue;
             };
             let left = left.entry(name).or_insert(all.as_slice());
             while let Some(place) = left.split_off_last().copied() {
                 if place != signature_index {
                     let field = &self.fields[place];
-                    canonical(field, field.value, signature.header_form, &mut out);
+                    canonicalize_field(
+                        field,
+                        field.value,
+                        signature.header_canonicalization,
+                        &mut out,
+                    );
                     context.update(&out);
                     break;
                 }
             }
         }
         let field = &self.fields[signature_index];
-        let value = without_data(field.value);
-        canonical(field, &value, signature.header_form, &mut out);
+        let value = without_signature_value(field.value);
+        canonicalize_field(field, &value, signature.header_canonicalization, &mut out);
         context.update(out.strip_suffix(b"\r\n").unwrap_or(&out));
         let uncovered = |name: &str| {
-            let all = self.places.get(name.as_bytes()).map(Vec::as_slice);
+            let all = self.positions.get(name.as_bytes()).map(Vec::as_slice);
             left.get(name).copied().or(all).unwrap_or_default()
         };
         let is_plain = |place: &usize| {
@@ -76,14 +84,14 @@ impl<'a> FieldIndex<'a> {
         };
         let unsigned = UnsignedFields {
             from: !uncovered("from").is_empty(),
-            structure: !uncovered("content-type").iter().all(is_plain),
+            content_type: !uncovered("content-type").iter().all(is_plain),
         };
         (context.finish(), unsigned)
     }
 }
 
 /// Replaces the contents of `out` with the canonical form of `field`, using `value`.
-fn canonical(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut Vec<u8>) {
+fn canonicalize_field(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut Vec<u8>) {
     out.clear();
     match form {
         Canonicalization::Simple => {
@@ -99,7 +107,8 @@ pub(super) fn append_relaxed(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend(name.iter().map(u8::to_ascii_lowercase));
     out.push(b':');
     let words = value.split(|byte| matches!(byte, b' ' | b'\t'));
-    // A line end within a field is followed by white space, so it ends a word.
+    // A line break inside a header field is always followed by whitespace, so CRLF can only occur
+    // at the end of a word.
     let words = words.map(|word| word.strip_suffix(b"\r\n").unwrap_or(word));
     for (number, word) in words.filter(|word| !word.is_empty()).enumerate() {
         if number > 0 {
@@ -111,7 +120,7 @@ pub(super) fn append_relaxed(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns a signature field's value with the `b=` tag emptied.
-fn without_data(value: &[u8]) -> Vec<u8> {
+fn without_signature_value(value: &[u8]) -> Vec<u8> {
     let tags = value.split(|byte| *byte == b';').map(|tag| {
         match tag.iter().position(|byte| *byte == b'=') {
             Some(at) if tag[..at].trim_ascii() == b"b" => &tag[..=at],

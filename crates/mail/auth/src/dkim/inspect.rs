@@ -12,9 +12,10 @@ pub struct Inspection {
     pub domain: Option<String>,
     /// The selector (`s=`).
     pub selector: Option<String>,
-    /// Why the signature cannot pass with any key, if so.
+    /// The reason why the signature cannot pass with any key, or `None` if the offline checks found
+    /// no problem.
     pub fault: Option<SignatureError>,
-    /// The names in `h=`, in lower case.
+    /// The signed header field names (`h=`), in lower case.
     pub fields: Vec<String>,
     /// Whether `l=` allows text to be appended to the body.
     pub has_length_limit: bool,
@@ -23,8 +24,8 @@ pub struct Inspection {
 /// Inspects the first [`SIGNATURES_MAX`] signatures of a message with CRLF line ends.
 pub fn inspect(block: &[u8], body: &[u8]) -> Vec<Inspection> {
     let inspect_one = |field: header::Field<'_>| {
-        // No signature has expired at time zero.
-        let (named, signature) = signature::read(field.value, 0);
+        // Pass 0 as the current time, so that the expiry check never fails.
+        let (named, signature) = signature::parse_field(field.value, 0);
         let mut inspection = Inspection {
             domain: named.domain,
             selector: named.selector,
@@ -51,7 +52,7 @@ pub fn inspect(block: &[u8], body: &[u8]) -> Vec<Inspection> {
 }
 
 fn body_matches(signature: &Signature, body: &[u8]) -> bool {
-    let (form, length) = (signature.body_form, signature.length);
+    let (form, length) = (signature.body_canonicalization, signature.length);
     let mut hashers = BodyHashers::default();
     hashers.request(form, length);
     hashers.push(body);

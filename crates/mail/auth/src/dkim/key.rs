@@ -15,7 +15,7 @@ const RSA_BITS_MAX: usize = 8192;
 /// Size of an Ed25519 key in bytes (RFC 8463 section 4.2).
 const ED25519_BYTES: usize = 32;
 /// Maximum bytes of an unknown key type quoted in an error.
-const TYPE_BYTES_MAX: usize = 20;
+const QUOTED_TYPE_BYTES_MAX: usize = 20;
 // DER tags.
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -37,9 +37,9 @@ pub struct Key {
     pub kind: KeyType,
     /// Size in bits: that of the RSA modulus, or 256 for Ed25519.
     pub bits: usize,
-    /// The domain says that it is only testing DKIM (`t=y`).
+    /// Whether the record marks the domain as only testing DKIM (`t=y`).
     pub testing: bool,
-    /// The value of `p=`, decoded.
+    /// The public key bytes: the base64-decoded value of `p=`.
     pub data: Vec<u8>,
     /// Whether the key is invalid for subdomains (`t=s`).
     pub(super) strict: bool,
@@ -63,10 +63,10 @@ pub enum KeyRecordError {
     /// `k=` has this unknown value.
     #[error("the key is of the unknown type {0}")]
     UnknownType(String),
-    /// `s=` names other services.
+    /// The service list (`s=`) includes neither `email` nor `*`.
     #[error("the key is not meant for mail")]
     NotForMail,
-    /// `h=` names other hashes.
+    /// The hash list (`h=`) does not include `sha256`.
     #[error("the key does not allow SHA-256")]
     NoSha256,
     /// `p=` is not a valid key of the declared type.
@@ -95,10 +95,12 @@ impl Key {
             "" => return Err(KeyRecordError::Revoked),
             data => base64(data).ok_or(KeyRecordError::Unreadable)?,
         };
-        if tags.lists("s", "email") == Some(false) && tags.lists("s", "*") == Some(false) {
+        if tags.list_contains("s", "email") == Some(false)
+            && tags.list_contains("s", "*") == Some(false)
+        {
             return Err(KeyRecordError::NotForMail);
         }
-        if tags.lists("h", "sha256") == Some(false) {
+        if tags.list_contains("h", "sha256") == Some(false) {
             return Err(KeyRecordError::NoSha256);
         }
         let kind = tags.get("k").unwrap_or("rsa").to_ascii_lowercase();
@@ -111,15 +113,15 @@ impl Key {
             "ed25519" if data.len() == ED25519_BYTES => (KeyType::Ed25519, 8 * ED25519_BYTES),
             "ed25519" => return Err(KeyRecordError::Unreadable),
             other => {
-                let other = escaped(other.as_bytes(), TYPE_BYTES_MAX, &[]);
+                let other = escaped(other.as_bytes(), QUOTED_TYPE_BYTES_MAX, &[]);
                 return Err(KeyRecordError::UnknownType(other));
             }
         };
         Ok(Key {
             kind,
             bits,
-            testing: tags.lists("t", "y") == Some(true),
-            strict: tags.lists("t", "s") == Some(true),
+            testing: tags.list_contains("t", "y") == Some(true),
+            strict: tags.list_contains("t", "s") == Some(true),
             data,
         })
     }
@@ -131,7 +133,7 @@ impl Key {
                 let algorithm = &RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY;
                 UnparsedPublicKey::new(algorithm, &self.data).verify_digest(hash, signature)
             }
-            // RFC 8463 section 3: the hash is the message.
+            // RFC 8463 section 3: Ed25519 signs the SHA-256 header hash as its message.
             KeyType::Ed25519 => {
                 UnparsedPublicKey::new(&ED25519, &self.data).verify(hash.as_ref(), signature)
             }
@@ -143,19 +145,19 @@ impl Key {
 /// Returns the RSA modulus size from a SubjectPublicKeyInfo, which nearly all domains publish, or a
 /// bare RSAPublicKey, which the RFC specifies.
 fn modulus_bits(der: &[u8]) -> Option<usize> {
-    let (mut key, _) = element(der, SEQUENCE)?;
-    if let Some((_algorithm, rest)) = element(key, SEQUENCE) {
-        let (bits, _) = element(rest, BIT_STRING)?;
-        (key, _) = element(bits.strip_prefix(&[0])?, SEQUENCE)?;
+    let (mut key, _) = parse_der_element(der, SEQUENCE)?;
+    if let Some((_algorithm, rest)) = parse_der_element(key, SEQUENCE) {
+        let (bits, _) = parse_der_element(rest, BIT_STRING)?;
+        (key, _) = parse_der_element(bits.strip_prefix(&[0])?, SEQUENCE)?;
     }
-    let (modulus, _) = element(key, INTEGER)?;
+    let (modulus, _) = parse_der_element(key, INTEGER)?;
     let first = modulus.iter().position(|byte| *byte != 0)?;
     Some(8 * (modulus.len() - first) - modulus[first].leading_zeros() as usize)
 }
 
 /// Returns the content of the first DER element and the rest, if the element has `tag`. Two length
 /// bytes suffice for a DNS record.
-fn element(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
+fn parse_der_element(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (length, rest) = match der.strip_prefix(&[tag])? {
         [length @ 0..=0x7f, rest @ ..] | [0x81, length, rest @ ..] => (u16::from(*length), rest),
         [0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),

@@ -62,7 +62,7 @@ pub struct DkimResult {
 }
 
 impl DkimResult {
-    fn unnamed() -> DkimResult {
+    fn unidentified() -> DkimResult {
         DkimResult {
             outcome: Outcome::Neutral,
             domain: None,
@@ -86,11 +86,11 @@ impl DkimResult {
 /// Verifies a message's DKIM signatures while its body streams in.
 #[derive(Default)]
 pub(crate) struct DkimVerifier {
-    /// Each signature's result and remaining work, in header order.
-    all: Vec<(DkimResult, Option<Pending>)>,
+    /// Each signature's result so far, and its pending verification if any, in header order.
+    signatures: Vec<(DkimResult, Option<PendingSignature>)>,
 }
 
-struct Pending {
+struct PendingSignature {
     signature: Signature,
     header_hash: Digest,
     unsigned: UnsignedFields,
@@ -113,8 +113,9 @@ impl DkimVerifier {
             if !field.is(b"dkim-signature") {
                 continue;
             }
-            let (result, signature) = signature::read(field.value, now);
-            // Alignment is not known yet, so prefer the domains closest to an author's.
+            let (result, signature) = signature::parse_field(field.value, now);
+            // Rank the signatures in case there are too many. DMARC alignment is not known yet, so
+            // prefer signing domains that share the most labels with a From domain.
             let signer = result.domain.as_deref().unwrap_or_default();
             let shared = authors.iter().map(|author| shared_labels(signer, author));
             let rank = (signature.is_err(), Reverse(shared.max()));
@@ -132,13 +133,17 @@ impl DkimVerifier {
         }
         let index = FieldIndex::new(fields);
         for (_, place, result, signature) in read {
-            signatures.all.push(match signature {
+            signatures.signatures.push(match signature {
                 Err(error) => (result.with_error(error), None),
                 Ok(signature) => {
-                    body.request(signature.body_form, signature.length);
+                    body.request(signature.body_canonicalization, signature.length);
                     let (header_hash, unsigned) = index.hash(&signature, place);
-                    let pending = Pending {
-                        records: look_up(resolver.clone(), signature.key_name.clone(), limit),
+                    let pending = PendingSignature {
+                        records: spawn_key_lookup(
+                            resolver.clone(),
+                            signature.key_name.clone(),
+                            limit,
+                        ),
                         signature,
                         header_hash,
                         unsigned,
@@ -149,15 +154,15 @@ impl DkimVerifier {
         }
         if skipped > 0 {
             let reason = format!("signatures that were not verified: {skipped}");
-            let rest = DkimResult::unnamed().with_outcome(Outcome::Policy, reason);
-            signatures.all.push((rest, None));
+            let rest = DkimResult::unidentified().with_outcome(Outcome::Policy, reason);
+            signatures.signatures.push((rest, None));
         }
         signatures
     }
 
     pub(crate) async fn finish(self, body: &BodyHashes) -> Vec<DkimResult> {
-        let mut results = Vec::with_capacity(self.all.len());
-        for (result, pending) in self.all {
+        let mut results = Vec::with_capacity(self.signatures.len());
+        for (result, pending) in self.signatures {
             results.push(match pending {
                 None => result,
                 Some(pending) => pending.verify(result, body).await,
@@ -168,7 +173,7 @@ impl DkimVerifier {
 }
 
 /// Starts looking up the key records at `name`.
-pub(crate) fn look_up(
+pub(crate) fn spawn_key_lookup(
     resolver: Resolver,
     name: String,
     limit: Duration,
@@ -179,11 +184,15 @@ pub(crate) fn look_up(
     }))
 }
 
-impl Pending {
+impl PendingSignature {
     async fn verify(self, mut result: DkimResult, body: &BodyHashes) -> DkimResult {
         let signature = &self.signature;
         // Check the body first: a mismatch fails regardless of the key lookup.
-        let coverage = body.check(signature.body_form, signature.length, &signature.body_hash);
+        let coverage = body.check(
+            signature.body_canonicalization,
+            signature.length,
+            &signature.body_hash,
+        );
         let Some(coverage) = coverage else {
             return result.with_error(SignatureError::BodyHashMismatch);
         };
@@ -210,8 +219,9 @@ impl Pending {
                 Ok(_) if self.unsigned.from => {
                     return result.with_outcome(Outcome::Policy, "a From field was added");
                 }
-                // RFC 6376 section 8.2: together these let an attacker replace all visible content.
-                Ok(_) if coverage == Coverage::Prefix && self.unsigned.structure => {
+                // RFC 6376 section 8.2: an `l=` limit combined with an unsigned Content-Type lets
+                // an attacker replace all visible content.
+                Ok(_) if coverage == Coverage::Prefix && self.unsigned.content_type => {
                     let reason = "neither the end of the body nor its Content-Type is signed";
                     return result.with_outcome(Outcome::Policy, reason);
                 }

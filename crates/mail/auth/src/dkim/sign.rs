@@ -30,12 +30,13 @@ const OVERSIGNED: [&str; 10] = [
     "Content-Type",
     "Content-Transfer-Encoding",
 ];
-/// Fields that are oversigned only if present. Relays add them when missing (RFC 6409 section 8;
-/// Postfix also does so for relayed mail), which would break a signature over their absence.
+/// Header fields that are oversigned (listed once more than they occur) only if present. Relays add
+/// them when missing (RFC 6409 section 8; Postfix also does so for relayed mail), which would break
+/// a signature over their absence.
 const OVERSIGNED_IF_PRESENT: [&str; 2] = ["Date", "Message-ID"];
-/// Fields that are signed but not oversigned, because mailing lists may add them (RFC 6376 section
-/// 5.4.1). RFC 8058 section 4 requires signing the two unsubscribe fields. Feedback loops ignore
-/// the last three unless they are signed.
+/// Header fields that are signed only as often as they occur, because mailing lists may add them
+/// (RFC 6376 section 5.4.1). RFC 8058 section 4 requires signing the two unsubscribe fields.
+/// Feedback loops ignore the last three unless they are signed.
 const SIGNED: [&str; 12] = [
     "Sender",
     "List-Id",
@@ -90,7 +91,8 @@ impl SignedFields {
             .chain(SIGNED);
         let standard = standard.map(|name| -> &str { name });
         for name in standard.chain(extra.iter().map(|name| &**name)) {
-            // A verifier reads a repeated name as another instance of the field.
+            // Skip excluded and duplicate names. A verifier would read a repeated name as another
+            // instance of the field.
             if seen.iter().any(|one| one.eq_ignore_ascii_case(name)) {
                 continue;
             }
@@ -140,7 +142,7 @@ impl BodyHasher {
         self.0.push(chunk);
     }
 
-    /// Ends the body.
+    /// Finishes the body and returns its hash.
     pub fn finish(self) -> BodyHash {
         BodyHash(self.0.finish().hash)
     }
@@ -176,7 +178,7 @@ impl fmt::Display for Algorithm {
 
 /// A DKIM private key and its selector.
 pub struct SigningKey {
-    /// The record is at `<selector>._domainkey.<domain>`.
+    /// The DKIM selector. The public key is published at `<selector>._domainkey.<domain>`.
     pub selector: String,
     key: DkimKey,
 }

@@ -8,8 +8,9 @@ use crate::{Outcome, text};
 
 /// Grace period after a signature's expiry, in seconds, because the signer's clock may be behind.
 const CLOCK_SKEW_SECONDS: u64 = 300;
-/// Characters of `b=` that tell signatures apart in results (RFC 6008 section 4).
-const SHOWN_CHARACTERS: usize = 8;
+/// Number of leading characters of `b=` that are reported in results, to tell signatures apart
+/// (RFC 6008 section 4).
+const SIGNATURE_PREFIX_CHARS: usize = 8;
 /// Maximum bytes of an algorithm name quoted in results.
 const ALGORITHM_BYTES_MAX: usize = 32;
 
@@ -19,11 +20,11 @@ pub(super) struct Signature {
     pub(super) kind: KeyType,
     /// The DNS name of the key record.
     pub(super) key_name: String,
-    /// `i=` names a subdomain of `d=`.
+    /// Whether the identity (`i=`) names a subdomain of the signing domain (`d=`).
     pub(super) for_subdomain: bool,
-    pub(super) header_form: Canonicalization,
-    pub(super) body_form: Canonicalization,
-    /// `h=`, in lower case.
+    pub(super) header_canonicalization: Canonicalization,
+    pub(super) body_canonicalization: Canonicalization,
+    /// The colon-separated names of the signed header fields (`h=`), in lower case.
     pub(super) fields: String,
     /// Number of canonical body bytes covered (`l=`), or `None` for all.
     pub(super) length: Option<u64>,
@@ -93,15 +94,18 @@ impl SignatureError {
 
 /// Parses a signature field into its identifying tags, as far as they are readable, and the
 /// signature. `now` is in seconds since the Unix epoch.
-pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, SignatureError>) {
+pub(super) fn parse_field(
+    value: &[u8],
+    now: u64,
+) -> (DkimResult, Result<Signature, SignatureError>) {
     let value = String::from_utf8_lossy(value);
     let tags = match Tags::parse(&value) {
         Ok(tags) => tags,
-        Err(error) => return (DkimResult::unnamed(), Err(error.into())),
+        Err(error) => return (DkimResult::unidentified(), Err(error.into())),
     };
     let start = |data: &str| {
         let packed = data.chars().filter(char::is_ascii_graphic);
-        packed.take(SHOWN_CHARACTERS).collect::<String>()
+        packed.take(SIGNATURE_PREFIX_CHARS).collect::<String>()
     };
     let algorithm = |name: &str| text::printable(name.as_bytes(), ALGORITHM_BYTES_MAX);
     let named = DkimResult {
@@ -109,9 +113,9 @@ pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Sig
         selector: tags.get("s").and_then(selector),
         algorithm: tags.get("a").map(algorithm),
         signature: tags.get("b").map(start),
-        ..DkimResult::unnamed()
+        ..DkimResult::unidentified()
     };
-    let signature = signature(&tags, &named, now);
+    let signature = parse_signature_tags(&tags, &named, now);
     (named, signature)
 }
 
@@ -121,16 +125,20 @@ pub(crate) fn selector(written: &str) -> Option<String> {
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     if plain {
-        text::is_name(written).then(|| written.to_ascii_lowercase())
+        text::is_valid_dns_name(written).then(|| written.to_ascii_lowercase())
     } else {
         text::domain(written)
     }
 }
 
-fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature, SignatureError> {
+fn parse_signature_tags(
+    tags: &Tags<'_>,
+    named: &DkimResult,
+    now: u64,
+) -> Result<Signature, SignatureError> {
     let required = |name: &str| tags.get(name).ok_or(SignatureError::MissingTag);
     let number = |name: &str| {
-        let read = |digits| text::number(digits).ok_or(SignatureError::InvalidNumber);
+        let read = |digits| text::parse_number(digits).ok_or(SignatureError::InvalidNumber);
         tags.get(name).map(read).transpose()
     };
     let decoded = |name: &str| base64(required(name)?).ok_or(SignatureError::InvalidBase64);
@@ -155,10 +163,10 @@ fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature,
     let identity = identity.filter(|identity| text::is_within(identity, domain));
     let identity = identity.ok_or(SignatureError::ForeignIdentity)?;
     let fields = required("h")?.to_ascii_lowercase();
-    if tags.lists("h", "from") != Some(true) {
+    if tags.list_contains("h", "from") != Some(true) {
         return Err(SignatureError::FromNotSigned);
     }
-    if tags.lists("q", "dns/txt") == Some(false) {
+    if tags.list_contains("q", "dns/txt") == Some(false) {
         return Err(SignatureError::UnknownQueryMethod);
     }
     let forms = tags.get("c").unwrap_or("simple");
@@ -172,8 +180,8 @@ fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature,
         kind,
         key_name: format!("{selector}._domainkey.{domain}"),
         for_subdomain: identity != *domain,
-        header_form: form(header_form)?,
-        body_form: form(body_form)?,
+        header_canonicalization: form(header_form)?,
+        body_canonicalization: form(body_form)?,
         fields,
         length: number("l")?,
         body_hash: decoded("bh")?,

@@ -38,7 +38,7 @@ impl<'a> Tags<'a> {
 
     /// Returns whether the colon-separated tag `name` contains `word`, or `None` if the tag is
     /// absent.
-    pub(super) fn lists(&self, name: &str, word: &str) -> Option<bool> {
+    pub(super) fn list_contains(&self, name: &str, word: &str) -> Option<bool> {
         let mut words = self.get(name)?.split(':');
         Some(words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word)))
     }

@@ -17,7 +17,7 @@ pub(crate) struct AuthorDomains {
     /// Distinct domains, as lower-case A-labels.
     pub(crate) domains: Vec<String>,
     too_many: bool,
-    fields: usize,
+    from_field_count: usize,
     /// Whether an address has an invalid or ambiguous domain.
     unreadable: bool,
 }
@@ -26,15 +26,15 @@ impl AuthorDomains {
     pub(crate) fn from_fields(fields: &[Field<'_>]) -> AuthorDomains {
         let mut authors = AuthorDomains::default();
         for field in fields.iter().filter(|field| field.is(b"from")) {
-            authors.fields += 1;
-            authors.read(field.value);
+            authors.from_field_count += 1;
+            authors.add_from_field(field.value);
         }
         authors
     }
 
-    fn read(&mut self, value: &[u8]) {
-        // Use both parsers: the first finds the domains of invalid addresses, the second every
-        // address in a malformed mailbox.
+    fn add_from_field(&mut self, value: &[u8]) {
+        // Use two parsers: `author::domains` finds the domains of invalid addresses, and
+        // `author::from_addresses` finds every address in a malformed mailbox.
         let domains = author::domains(value);
         let addresses = author::from_addresses(&[b"From:", value].concat());
         for domain in domains.iter().flatten() {
@@ -46,7 +46,7 @@ impl AuthorDomains {
             }
         }
         let text = String::from_utf8_lossy(value);
-        let joined = dots_joined(&text);
+        let joined = strip_comments_and_dot_spacing(&text);
         for domain in author::domains(joined.as_bytes()).iter().flatten() {
             self.add(domain);
         }
@@ -78,7 +78,7 @@ impl AuthorDomains {
     /// Returns an extra DMARC result if From itself is invalid. Always returns one if From has no
     /// domain.
     pub(crate) fn invalid_from_result(&self) -> Option<DmarcResult> {
-        let (disposition, reason) = match self.fields {
+        let (disposition, reason) = match self.from_field_count {
             _ if self.too_many => {
                 let reason = format!("From names more than {AUTHOR_DOMAINS_MAX} domains");
                 (Policy::Reject, reason)
@@ -102,7 +102,7 @@ impl AuthorDomains {
 
 /// Removes comments, and whitespace next to dots. Both may appear within a domain (RFC 5322 section
 /// 4.4).
-fn dots_joined(text: &str) -> String {
+fn strip_comments_and_dot_spacing(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let (mut depth, mut quoted, mut escaped, mut gap) = (0_usize, false, false, false);
     for c in text.chars() {

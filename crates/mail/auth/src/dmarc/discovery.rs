@@ -12,7 +12,8 @@ use crate::tree_walk::{Lookups, TreeWalk};
 pub enum Discovery {
     /// A valid record was found.
     Found {
-        /// The author's domain, its organizational domain or its public suffix domain.
+        /// The domain that publishes the record: the author's domain, its organizational domain or
+        /// its public suffix domain.
         domain: String,
         /// The record as published.
         text: String,
@@ -21,7 +22,7 @@ pub enum Discovery {
         /// The record's `p`, `sp` or `np`, whichever applies to the author's domain.
         policy: Policy,
     },
-    /// No record.
+    /// No DMARC record applies to the domain.
     Missing,
     /// No record applies, and one name has several records, which are all ignored.
     Several {
@@ -61,7 +62,8 @@ impl Discovery {
         let at = |name: &str| walk.records.iter().find(|(domain, _)| domain == name);
         let chosen = match (at(author), walk.organizational_domain()) {
             (Some(own), _) => Some(own),
-            // If the organizational domain has no record, the last one is the public suffix's.
+            // If the organizational domain has no record, use the last record of the tree walk,
+            // which is that of the public suffix domain.
             (None, Ok(organization)) => at(&organization).or(walk.records.last()),
             (None, Err(error)) => return Discovery::TempFail(error.to_string()),
         };

@@ -17,7 +17,7 @@ use crate::dkim::DkimResult;
 use crate::spf::SpfResult;
 use crate::tree_walk::parse_tag;
 pub use crate::tree_walk::{LookupError, is_record, tags};
-use crate::{Outcome, UNDECIDED};
+use crate::{ALIGNMENT_UNDECIDED, Outcome};
 pub use authors::AUTHOR_DOMAINS_MAX;
 pub(crate) use authors::AuthorDomains;
 pub use discovery::{Discovery, discover, discover_inherited};
@@ -48,7 +48,7 @@ impl Policy {
 
     /// Returns the next less strict policy.
     #[must_use]
-    pub fn milder(self) -> Policy {
+    pub fn less_strict(self) -> Policy {
         match self {
             Policy::Reject => Policy::Quarantine,
             Policy::Quarantine | Policy::None => Policy::None,
@@ -76,7 +76,7 @@ impl fmt::Display for Policy {
 pub struct DmarcResult {
     /// The result (RFC 9989 section 5.3).
     pub outcome: Outcome,
-    /// The domain; `None` where the result is about the From field itself.
+    /// The From domain, or `None` if the result reports a problem with the From field itself.
     pub domain: Option<String>,
     /// The policy published for the domain.
     pub policy: Option<Policy>,
@@ -113,7 +113,8 @@ impl DmarcResult {
                 if outcome == Outcome::Fail {
                     disposition = effective_policy(policy, &record);
                 }
-                let reason = (outcome == Outcome::TempError).then(|| UNDECIDED.to_owned());
+                let reason =
+                    (outcome == Outcome::TempError).then(|| ALIGNMENT_UNDECIDED.to_owned());
                 (outcome, reason)
             }
         };
@@ -126,7 +127,7 @@ impl DmarcResult {
         }
     }
 
-    /// Returns a sort key. Greater is worse.
+    /// Returns a key for sorting results by severity. A greater key is a worse result.
     pub(crate) fn severity(&self) -> (Policy, u8) {
         let rank = match self.outcome {
             Outcome::Pass => 0,
@@ -139,7 +140,8 @@ impl DmarcResult {
     }
 }
 
-/// `Pass` if a check passed for an aligned domain. `TempError` if that depends on a failed lookup.
+/// Returns `Pass` if SPF or DKIM passed for a domain aligned with `author`, `TempError` if a failed
+/// lookup leaves that undecided, and `Fail` otherwise.
 async fn authenticate(
     author: &str,
     record: &Record,
@@ -171,7 +173,7 @@ async fn authenticate(
 /// level, not two.
 fn effective_policy(policy: Policy, record: &Record) -> Policy {
     if record.testing || rand::rng().random_range(0..100_u8) >= record.percent {
-        policy.milder()
+        policy.less_strict()
     } else {
         policy
     }

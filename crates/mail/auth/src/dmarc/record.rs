@@ -13,12 +13,12 @@ pub struct Record {
     pub subdomain_policy: Option<Policy>,
     /// The policy for nonexistent subdomains, if given (`np=`).
     pub nonexistent_policy: Option<Policy>,
-    /// The owner is testing, and wants the next milder policy applied (`t=y`).
+    /// Whether the domain owner is testing and wants the next less strict policy applied (`t=y`).
     pub testing: bool,
     /// The domain is a public suffix: its subdomains have other owners (`psd=y`).
     pub public_suffix: bool,
-    /// The share of failing messages that get the policy; the others get the next milder one
-    /// (`pct=`). RFC 9989 dropped this tag of RFC 7489, but domains still rely on it.
+    /// The percentage of failing messages that get the policy (`pct=`). The rest get the next less
+    /// strict policy. RFC 9989 dropped this RFC 7489 tag, but domains still rely on it.
     pub percent: u8,
     /// The DKIM alignment mode (`adkim=`).
     pub dkim: Alignment,
@@ -27,7 +27,7 @@ pub struct Record {
     /// Where aggregate reports go (`rua=`).
     pub rua: Vec<String>,
     /// A non-fatal error in the record, and the default that receivers use instead.
-    pub fault: Option<RecordWarning>,
+    pub warning: Option<RecordWarning>,
 }
 
 /// Why receivers ignore a whole DMARC record.
@@ -97,7 +97,7 @@ impl Record {
         if get("psd").is_some_and(|value| !is_one_of(value, &["y", "n", "u"])) {
             fault = Some(RecordWarning::PublicSuffix);
         }
-        let percent = match get("pct").map(text::number) {
+        let percent = match get("pct").map(text::parse_number) {
             None => 100,
             Some(Some(percent @ 0..=100)) => percent as u8,
             Some(_) => {
@@ -113,7 +113,7 @@ impl Record {
         if rua.is_empty() && get("rua").is_some() {
             fault = Some(RecordWarning::ReportUri);
         }
-        // RFC 9989 section 4.10.1. Only `p` is required.
+        // Find the first invalid policy tag (RFC 9989 section 4.10.1). Only `p` is required.
         let invalid = ["p", "sp", "np"].into_iter().find(|&name| match get(name) {
             Some(word) => Policy::parse(word).is_none(),
             None => name == "p",
@@ -141,7 +141,7 @@ impl Record {
             dkim,
             spf,
             rua,
-            fault,
+            warning: fault,
         })
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use super::macros::{DomainSpec, MacroValues};
 use super::record::{Mechanism, Prefixes, Record};
 use super::{LOOKUPS_MAX, MX_RECORDS_MAX, SpfError, SpfResult, VOID_LOOKUPS_MAX, is_record};
-use crate::iprev::{NAMES_MAX, addresses};
+use crate::iprev::{NAMES_MAX, addresses_in_family};
 use crate::{Outcome, text};
 
 /// Maximum bytes of an invalid term quoted in an error; enough to find it in the record.
@@ -27,7 +27,7 @@ pub(super) struct Evaluation<'a> {
     /// The client's forward-confirmed names, once looked up.
     names: Option<Vec<String>>,
     /// Timeout for looking up the client's names.
-    names_limit: Duration,
+    ptr_timeout: Duration,
     /// The identity being checked, and the lookup counters.
     pub(super) spf: SpfResult,
 }
@@ -48,7 +48,7 @@ impl<'a> Evaluation<'a> {
             names: None,
             // The client's name servers must not use up the budget, or a forger could force a
             // temperror and bypass DMARC.
-            names_limit: limit / 2,
+            ptr_timeout: limit / 2,
             spf,
         }
     }
@@ -74,7 +74,8 @@ impl<'a> Evaluation<'a> {
             }
             match &record.redirect {
                 Some(target) => self.evaluate_target(target, domain).await,
-                // RFC 7208 section 4.7.
+                // The result is neutral if no mechanism matches and there is no redirect (RFC 7208
+                // section 4.7).
                 None => Ok((Outcome::Neutral, None)),
             }
         })
@@ -82,7 +83,7 @@ impl<'a> Evaluation<'a> {
 
     /// Fetches the SPF record of `domain` (RFC 7208 sections 4.4 and 4.5).
     async fn record(&self, domain: &str) -> Result<Option<String>, SpfError> {
-        let Some(name) = query(domain) else {
+        let Some(name) = query_name(domain) else {
             return Ok(None);
         };
         let mut records = records_or_error(self.resolver.txt(&name).await)?;
@@ -102,7 +103,7 @@ impl<'a> Evaluation<'a> {
         target: &DomainSpec<'_>,
         domain: &str,
     ) -> Result<Decision, SpfError> {
-        let target = self.target(Some(target), domain).await?;
+        let target = self.expand_target(Some(target), domain).await?;
         let decision = self.check_host(&target).await?;
         match decision {
             (Outcome::None, _) => Err(SpfError::NoRecord { domain: target }),
@@ -120,29 +121,30 @@ impl<'a> Evaluation<'a> {
                 self.evaluate_target(target, domain).await?.0 == Outcome::Pass
             }
             Mechanism::A(target, prefixes) => {
-                let target = self.target(target.as_ref(), domain).await?;
-                let Some(name) = query(&target) else {
+                let target = self.expand_target(target.as_ref(), domain).await?;
+                let Some(name) = query_name(&target) else {
                     return Ok(false);
                 };
-                let all = self.count_void_lookup(addresses(resolver, &name, client).await)?;
+                let all =
+                    self.count_void_lookup(addresses_in_family(resolver, &name, client).await)?;
                 all.iter()
                     .any(|address| prefixes.same_network(*address, client))
             }
             Mechanism::Mx(target, prefixes) => {
-                let target = self.target(target.as_ref(), domain).await?;
-                self.is_mx(target, *prefixes).await?
+                let target = self.expand_target(target.as_ref(), domain).await?;
+                self.matches_mx(target, *prefixes).await?
             }
             Mechanism::Ptr(target) => {
-                let target = self.target(target.as_ref(), domain).await?;
+                let target = self.expand_target(target.as_ref(), domain).await?;
                 let names = self.names().await;
                 names.iter().any(|name| text::is_within(name, &target))
             }
             Mechanism::Exists(target) => {
-                let target = self.target(Some(target), domain).await?;
-                let Some(name) = query(&target) else {
+                let target = self.expand_target(Some(target), domain).await?;
+                let Some(name) = query_name(&target) else {
                     return Ok(false);
                 };
-                // Section 5.7: an A record, whatever the client's family.
+                // RFC 7208 section 5.7: `exists` always queries A records, even for an IPv6 client.
                 !self
                     .count_void_lookup(resolver.ipv4(&name).await)?
                     .is_empty()
@@ -150,11 +152,13 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// RFC 7208 section 5.4. A host without an address of the client's family is no void lookup:
-    /// that would fail every IPv6 client at a domain with three IPv4 hosts.
-    async fn is_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, SpfError> {
+    /// Returns whether the client matches an `mx` mechanism for `domain` (RFC 7208 section 5.4).
+    ///
+    /// An MX host without an address in the client's IP family does not count as a void lookup.
+    /// Otherwise every IPv6 client would fail at a domain with three IPv4-only hosts.
+    async fn matches_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
-        let Some(name) = query(&domain) else {
+        let Some(name) = query_name(&domain) else {
             return Ok(false);
         };
         let hosts = self.count_void_lookup(resolver.mx_records(&name).await)?;
@@ -166,7 +170,7 @@ impl<'a> Evaluation<'a> {
             if mx.host.is_empty() {
                 continue;
             }
-            match records_or_error(addresses(resolver, &mx.host, client).await) {
+            match records_or_error(addresses_in_family(resolver, &mx.host, client).await) {
                 Ok(all)
                     if all
                         .iter()
@@ -183,7 +187,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Expands a term's target domain, and counts the term toward the lookup limit.
-    async fn target(
+    async fn expand_target(
         &mut self,
         target: Option<&DomainSpec<'_>>,
         domain: &str,
@@ -196,8 +200,9 @@ impl<'a> Evaluation<'a> {
             return Ok(domain.to_owned());
         };
         let mut name = None;
-        if target.needs_name() {
-            // RFC 7208 section 7.3: the domain itself, else a name below it, else any.
+        if target.needs_ptr_name() {
+            // RFC 7208 section 7.3: for the `p` macro, prefer the domain itself, then a subdomain
+            // of it, then any validated name.
             let rank = |name: &&String| (*name != domain, !text::is_within(name, domain));
             name = self.names().await.iter().min_by_key(rank).cloned();
         }
@@ -216,13 +221,13 @@ impl<'a> Evaluation<'a> {
     async fn names(&mut self) -> &[String] {
         if self.names.is_none() {
             let (resolver, client) = (self.resolver, self.client);
-            let end = Instant::now() + self.names_limit;
+            let end = Instant::now() + self.ptr_timeout;
             let answer = timeout_at(end, resolver.ptr(client)).await;
             let mut names =
                 records_or_error(answer.unwrap_or(Answer::NoRecords)).unwrap_or_default();
             names.truncate(NAMES_MAX);
             let confirm = |name: String| async move {
-                let answer = timeout_at(end, addresses(resolver, &name, client)).await;
+                let answer = timeout_at(end, addresses_in_family(resolver, &name, client)).await;
                 let all = records_or_error(answer.ok()?).ok()?;
                 all.contains(&client).then_some(name)
             };
@@ -252,6 +257,6 @@ fn records_or_error<T>(answer: Answer<T>) -> Result<Vec<T>, SpfError> {
 }
 
 /// Escapes backslashes in `name` for the resolver. Returns `None` if the name is invalid.
-fn query(name: &str) -> Option<String> {
-    text::is_name(name).then(|| name.replace('\\', "\\\\"))
+fn query_name(name: &str) -> Option<String> {
+    text::is_valid_dns_name(name).then(|| name.replace('\\', "\\\\"))
 }

@@ -15,13 +15,13 @@ const DELIMITERS: &str = ".-+,/_=";
 /// The values that macros expand to.
 #[derive(Debug)]
 pub(super) struct MacroValues<'a> {
-    /// `local@domain`.
+    /// The sender address, as `local@domain`.
     pub(super) sender: &'a str,
     /// The domain whose record is being evaluated.
     pub(super) domain: &'a str,
     pub(super) client: IpAddr,
     pub(super) helo: &'a str,
-    /// The client's confirmed name.
+    /// The client's forward-confirmed reverse DNS name, for the `p` macro.
     pub(super) name: Option<&'a str>,
 }
 
@@ -40,14 +40,14 @@ enum Piece<'a> {
 
 /// Returns whether `text` is a valid `macro-string`, as the value of an unknown modifier must be.
 pub(super) fn is_macro_string(text: &str) -> bool {
-    pieces(text, ALL_LETTERS).is_some()
+    parse_macro_string(text, ALL_LETTERS).is_some()
 }
 
 impl<'a> DomainSpec<'a> {
     /// Parses a `domain-spec`, which must end in a macro or a top-level label (RFC 7208 section
     /// 7.1).
     pub(super) fn parse(text: &'a str) -> Option<DomainSpec<'a>> {
-        let pieces = pieces(text, DOMAIN_LETTERS)?;
+        let pieces = parse_macro_string(text, DOMAIN_LETTERS)?;
         if let Piece::Literal(end) = pieces.last()? {
             let (_, top) = end.strip_suffix('.').unwrap_or(end).rsplit_once('.')?;
             let is_top = top.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -61,8 +61,9 @@ impl<'a> DomainSpec<'a> {
         Some(DomainSpec(pieces))
     }
 
-    /// Whether it has `%{p}`, which costs lookups.
-    pub(super) fn needs_name(&self) -> bool {
+    /// Returns whether the domain uses the `%{p}` macro, which needs DNS lookups of the client's
+    /// name.
+    pub(super) fn needs_ptr_name(&self) -> bool {
         self.0
             .iter()
             .any(|piece| matches!(piece, Piece::Macro(one) if one.needs_ptr()))
@@ -92,7 +93,7 @@ impl<'a> DomainSpec<'a> {
     }
 }
 
-fn pieces<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
+fn parse_macro_string<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
     let mut pieces = Vec::new();
     while !text.is_empty() {
         let Some(rest) = text.strip_prefix('%') else {
@@ -122,7 +123,7 @@ fn pieces<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
 fn parse_macro(inner: &str, letters: &str) -> Option<Macro> {
     let transformers = inner.strip_prefix(|c: char| letters.contains(c.to_ascii_lowercase()))?;
     let rest = transformers.trim_start_matches(|c: char| c.is_ascii_digit());
-    let count = text::number(&transformers[..transformers.len() - rest.len()]);
+    let count = text::parse_number(&transformers[..transformers.len() - rest.len()]);
     let delimiters = rest.strip_prefix(['r', 'R']).unwrap_or(rest);
     if count == Some(0) || !delimiters.chars().all(|c| DELIMITERS.contains(c)) {
         return None;

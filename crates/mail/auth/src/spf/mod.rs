@@ -34,7 +34,7 @@ pub struct SpfResult {
     pub domain: String,
     /// The identity, as `local@domain`.
     pub sender: String,
-    /// The domain's own record.
+    /// The text of the checked domain's own SPF record, if it has one.
     pub record: Option<String>,
     /// The matching mechanism as written, from the domain's record or a redirect target.
     pub matched: Option<String>,
@@ -66,13 +66,13 @@ pub enum SpfError {
         /// The term, in printable ASCII.
         term: String,
     },
-    /// See [`LOOKUPS_MAX`].
+    /// The evaluation needs more than [`LOOKUPS_MAX`] DNS-querying terms.
     #[error("the SPF record needs more than {LOOKUPS_MAX} DNS lookups")]
     TooManyLookups,
-    /// See [`VOID_LOOKUPS_MAX`].
+    /// More than [`VOID_LOOKUPS_MAX`] lookups returned no records.
     #[error("more than {VOID_LOOKUPS_MAX} DNS lookups of the SPF record find nothing")]
     TooManyVoidLookups,
-    /// See [`MX_RECORDS_MAX`].
+    /// The domain of an `mx` mechanism has more than [`MX_RECORDS_MAX`] MX records.
     #[error("{domain} has more than {MX_RECORDS_MAX} MX records, too many for SPF")]
     TooManyMx {
         /// The domain with too many MX records.
@@ -81,7 +81,7 @@ pub enum SpfError {
     /// The target of `include` or `redirect` has no record (RFC 7208 sections 5.2 and 6.1).
     #[error("the SPF record refers to {domain}, which has none")]
     NoRecord {
-        /// The target.
+        /// The target domain that has no SPF record.
         domain: String,
     },
 }
@@ -94,7 +94,7 @@ impl SpfResult {
     }
 
     pub(crate) fn from_parts(local: &str, domain: &str) -> SpfResult {
-        // RFC 7208 section 4.3.
+        // A missing local part defaults to `postmaster` (RFC 7208 section 4.3).
         let local = if local.is_empty() {
             "postmaster"
         } else {
@@ -132,7 +132,7 @@ pub fn is_record(text: &[u8]) -> bool {
 /// Evaluates SPF for `sender`, which is `local@domain` or a domain, within [`DEADLINE`].
 pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str) -> SpfResult {
     let client = client.to_canonical();
-    check_within(
+    check_with_timeout(
         resolver,
         client,
         helo,
@@ -142,7 +142,7 @@ pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str
     .await
 }
 
-pub(crate) async fn check_within(
+pub(crate) async fn check_with_timeout(
     resolver: &Resolver,
     client: IpAddr,
     helo: &str,

@@ -63,8 +63,11 @@ impl<'a> Record<'a> {
             if !term.bytes().all(|byte| byte.is_ascii_graphic()) {
                 return Err(term);
             }
-            let Some((name, value)) = term.split_once('=').filter(|(name, _)| is_name(name)) else {
-                record.directives.push(directive(term).ok_or(term)?);
+            let Some((name, value)) = term
+                .split_once('=')
+                .filter(|(name, _)| is_modifier_name(name))
+            else {
+                record.directives.push(parse_directive(term).ok_or(term)?);
                 continue;
             };
             let known = match name.to_ascii_lowercase().as_str() {
@@ -86,13 +89,13 @@ impl<'a> Record<'a> {
 }
 
 /// Returns whether `name` is a valid modifier name.
-fn is_name(name: &str) -> bool {
+fn is_modifier_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(allowed)
 }
 
 /// Parses an ASCII term as a directive.
-fn directive(term: &str) -> Option<Directive<'_>> {
+fn parse_directive(term: &str) -> Option<Directive<'_>> {
     let (outcome, rest) = match term.split_at_checked(1)? {
         ("+", rest) => (Outcome::Pass, rest),
         ("-", rest) => (Outcome::Fail, rest),
@@ -103,23 +106,23 @@ fn directive(term: &str) -> Option<Directive<'_>> {
     let (name, rest) = rest.split_at(rest.find([':', '/']).unwrap_or(rest.len()));
     let mechanism = match name.to_ascii_lowercase().as_str() {
         "all" if rest.is_empty() => Mechanism::All,
-        "include" => Mechanism::Include(target(rest)??),
-        "exists" => Mechanism::Exists(target(rest)??),
-        "ptr" => Mechanism::Ptr(target(rest)?),
+        "include" => Mechanism::Include(parse_target(rest)??),
+        "exists" => Mechanism::Exists(parse_target(rest)??),
+        "ptr" => Mechanism::Ptr(parse_target(rest)?),
         name @ ("a" | "mx") => {
-            let (rest, v6) = prefix(rest, "//", Ipv6Addr::BITS)?;
-            let (rest, v4) = prefix(rest, "/", Ipv4Addr::BITS)?;
+            let (rest, v6) = split_cidr_prefix(rest, "//", Ipv6Addr::BITS)?;
+            let (rest, v4) = split_cidr_prefix(rest, "/", Ipv4Addr::BITS)?;
             match name {
-                "a" => Mechanism::A(target(rest)?, Prefixes { v4, v6 }),
-                _ => Mechanism::Mx(target(rest)?, Prefixes { v4, v6 }),
+                "a" => Mechanism::A(parse_target(rest)?, Prefixes { v4, v6 }),
+                _ => Mechanism::Mx(parse_target(rest)?, Prefixes { v4, v6 }),
             }
         }
         "ip4" => {
-            let (address, v4) = prefix(rest.strip_prefix(':')?, "/", Ipv4Addr::BITS)?;
+            let (address, v4) = split_cidr_prefix(rest.strip_prefix(':')?, "/", Ipv4Addr::BITS)?;
             Mechanism::Ip(IpAddr::V4(address.parse().ok()?), Prefixes { v4, v6: 0 })
         }
         "ip6" => {
-            let (address, v6) = prefix(rest.strip_prefix(':')?, "/", Ipv6Addr::BITS)?;
+            let (address, v6) = split_cidr_prefix(rest.strip_prefix(':')?, "/", Ipv6Addr::BITS)?;
             Mechanism::Ip(IpAddr::V6(address.parse().ok()?), Prefixes { v4: 0, v6 })
         }
         _ => return None,
@@ -132,7 +135,7 @@ fn directive(term: &str) -> Option<Directive<'_>> {
 }
 
 /// Parses an optional `:domain` suffix. The outer `None` is a syntax error.
-fn target(text: &str) -> Option<Option<DomainSpec<'_>>> {
+fn parse_target(text: &str) -> Option<Option<DomainSpec<'_>>> {
     match text {
         "" => Some(None),
         _ => DomainSpec::parse(text.strip_prefix(':')?).map(Some),
@@ -140,9 +143,10 @@ fn target(text: &str) -> Option<Option<DomainSpec<'_>>> {
 }
 
 /// Splits a CIDR prefix length off the end of `text`. The default is `bits`.
-fn prefix<'a>(text: &'a str, sign: &str, bits: u32) -> Option<(&'a str, u32)> {
+fn split_cidr_prefix<'a>(text: &'a str, sign: &str, bits: u32) -> Option<(&'a str, u32)> {
     let written = text.rsplit_once(sign);
-    let written = written.and_then(|(rest, digits)| Some((rest, digits, text::number(digits)?)));
+    let written =
+        written.and_then(|(rest, digits)| Some((rest, digits, text::parse_number(digits)?)));
     let Some((rest, digits, length)) = written else {
         return Some((text, bits));
     };

@@ -11,10 +11,11 @@ use mail_auth::{ArcOutput, AuthenticatedMessage, AuthenticationResults, DkimResu
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::bounds::damaged;
+use crate::bounds::randomly_corrupted;
 use crate::field::assert_well_formed;
 use crate::support::{
-    Fixture, MESSAGE, OTHER, SHOP, ed25519, ed25519_record, feed, ip, outcomes, rsa,
+    Fixture, LIST_IP, MESSAGE, SHOP_SIGNER, dkim_outcomes, ed25519, ed25519_record, ip, rsa,
+    verify_in_chunks,
 };
 
 /// Adds an ARC set to `message`, given the sealer's verdict on the sets that it already has.
@@ -63,13 +64,13 @@ fn seal(message: &str) -> String {
 }
 
 /// Returns a message that its author's domain sealed, and that a list changed and sealed again.
-fn two_hops() -> String {
+fn message_with_two_arc_sets() -> String {
     let first = seal_with(
         ed25519(),
         ("ed", "shop.example"),
         Simple,
         DkimResult::None,
-        &SHOP.sign(MESSAGE),
+        &SHOP_SIGNER.sign(MESSAGE),
     );
     seal(&(first.replace("Subject: ", "Subject: [list] ") + "-- \r\nThe list\r\n"))
 }
@@ -83,7 +84,9 @@ fn pass(sets: usize, sealer: &str) -> ArcResult {
 
 #[tokio::test]
 async fn message_without_arc_fields_gets_no_arc_result() {
-    let results = Fixture::new().forwarded(&SHOP.sign(MESSAGE)).await;
+    let results = Fixture::new()
+        .verify_forwarded(&SHOP_SIGNER.sign(MESSAGE))
+        .await;
     assert_eq!(results.arc, ArcResult::None);
     assert!(!results.field("mx.example").contains("\tarc="));
 }
@@ -96,21 +99,23 @@ async fn intact_chain_passes_at_any_chunk_size() {
         ("ed", "shop.example"),
         Simple,
         DkimResult::None,
-        &SHOP.sign(MESSAGE),
+        &SHOP_SIGNER.sign(MESSAGE),
     );
     for (message, expected) in [
         (simple, pass(1, "shop.example")),
         // Relaxed canonicalization drops trailing whitespace-only lines.
         (seal(MESSAGE) + " \r\n", pass(1, "list.example")),
         (
-            format!("Received: x\r\n{}", two_hops()),
+            format!("Received: x\r\n{}", message_with_two_arc_sets()),
             pass(2, "list.example"),
         ),
     ] {
         for chunk_size in [1, 7, usize::MAX] {
-            let begun = world.verifier.begin(ip(OTHER), "h", None);
+            let begun = world.verifier.begin(ip(LIST_IP), "h", None);
             assert_eq!(
-                feed(begun, message.as_bytes(), chunk_size).await.arc,
+                verify_in_chunks(begun, message.as_bytes(), chunk_size)
+                    .await
+                    .arc,
                 expected
             );
         }
@@ -120,16 +125,16 @@ async fn intact_chain_passes_at_any_chunk_size() {
 #[tokio::test]
 async fn arc_is_reported_but_does_not_change_the_disposition() {
     let world = Fixture::new();
-    let results = world.forwarded(&two_hops()).await;
+    let results = world.verify_forwarded(&message_with_two_arc_sets()).await;
     assert_well_formed(&results);
     let field = results.field("mx.example");
     let line = "\tarc=pass (i=2 d=list.example) smtp.remote-ip=198.51.100.7;\r\n";
     assert!(field.contains(line), "{field}");
-    assert_eq!(outcomes(&results), [Outcome::Fail]);
-    assert!(results.refusal().is_some());
+    assert_eq!(dkim_outcomes(&results), [Outcome::Fail]);
+    assert!(results.rejection_text().is_some());
 
     let results = world
-        .forwarded(&format!("ARC-Seal: x\r\n{}", SHOP.sign(MESSAGE)))
+        .verify_forwarded(&format!("ARC-Seal: x\r\n{}", SHOP_SIGNER.sign(MESSAGE)))
         .await;
     assert_well_formed(&results);
     let field = results.field("mx.example");
@@ -144,7 +149,7 @@ async fn arc_is_reported_but_does_not_change_the_disposition() {
 async fn tampering_fails_with_a_reason() {
     use ArcFailure::*;
 
-    let (world, message) = (Fixture::new(), two_hops());
+    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
     let (signature, results) = (
         "ARC-Message-Signature: i=2;",
         "ARC-Authentication-Results: i=1;",
@@ -153,7 +158,8 @@ async fn tampering_fails_with_a_reason() {
         ("Dear Ann", "Dear Bob", BodyHashMismatch),
         ("Your order", "Your bill", BadSignature),
         ("Your order", "Your or\x0cder", Malformed),
-        // Only the seals cover the results.
+        // The ARC-Authentication-Results field is signed only by the seals, so changing it must
+        // break a seal.
         (results, &format!("{results} spf=pass;"), BadSignature),
         ("ARC-Seal: i=2;", "ARC-Seal: i=2; t=1;", BadSignature),
         ("ARC-Seal: i=2;", "ARC-Seal: i=2; i=2;", Malformed),
@@ -165,7 +171,7 @@ async fn tampering_fails_with_a_reason() {
         (signature, &format!("{signature} x=5;"), Expired),
     ] {
         assert!(message.contains(from), "{from} in {message}");
-        let results = world.forwarded(&message.replacen(from, to, 1)).await;
+        let results = world.verify_forwarded(&message.replacen(from, to, 1)).await;
         assert_eq!(results.arc, ArcResult::Fail(expected), "{to}");
     }
     let broken = seal_with(
@@ -176,14 +182,14 @@ async fn tampering_fails_with_a_reason() {
         &message,
     );
     assert_eq!(
-        world.forwarded(&broken).await.arc,
+        world.verify_forwarded(&broken).await.arc,
         ArcResult::Fail(FailedEarlier)
     );
 }
 
 #[tokio::test]
 async fn chain_fails_without_the_key_of_an_older_seal() {
-    let (world, message) = (Fixture::new(), two_hops());
+    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
     let record = |text: String| Answer::Found(vec![text.into_bytes()]);
     for (answer, expected) in [
         (Answer::NoDomain, ArcFailure::NoKey),
@@ -193,7 +199,7 @@ async fn chain_fails_without_the_key_of_an_older_seal() {
     ] {
         world.zone.set_txt("ed._domainkey.shop.example", answer);
         assert_eq!(
-            world.forwarded(&message).await.arc,
+            world.verify_forwarded(&message).await.arc,
             ArcResult::Fail(expected)
         );
     }
@@ -202,12 +208,12 @@ async fn chain_fails_without_the_key_of_an_older_seal() {
 #[tokio::test]
 async fn lookups_and_retained_bytes_are_bounded() {
     let world = Fixture::new();
-    world.forwarded(MESSAGE).await;
-    let baseline = world.zone.questions();
+    world.verify_forwarded(MESSAGE).await;
+    let baseline = world.zone.query_count();
     let mut message = MESSAGE.to_owned();
     for sets in 1..=LOOKUPS_MAX + 1 {
         let selector = format!("s{sets}");
-        world.publish(
+        world.publish_txt(
             &format!("{selector}._domainkey.list.example"),
             &[&ed25519_record()],
         );
@@ -218,39 +224,39 @@ async fn lookups_and_retained_bytes_are_bounded() {
             DkimResult::Pass,
             &message,
         );
-        let before = world.zone.questions();
-        let result = world.forwarded(&message).await.arc;
+        let before = world.zone.query_count();
+        let result = world.verify_forwarded(&message).await.arc;
         let expected = if sets <= LOOKUPS_MAX {
             (pass(sets, "list.example"), sets)
         } else {
             (ArcResult::Fail(ArcFailure::TooLarge), 0)
         };
         assert_eq!(
-            (result, world.zone.questions() - before - baseline),
+            (result, world.zone.query_count() - before - baseline),
             expected
         );
     }
     let long = "x".repeat(70_000);
     let unsigned = seal(&format!("X-Long: {long}\r\n{MESSAGE}"));
     assert_eq!(
-        world.forwarded(&unsigned).await.arc,
+        world.verify_forwarded(&unsigned).await.arc,
         pass(1, "list.example")
     );
     let signed = seal(&MESSAGE.replace("Your order", &long));
     assert_eq!(
-        world.forwarded(&signed).await.arc,
+        world.verify_forwarded(&signed).await.arc,
         ArcResult::Fail(ArcFailure::TooLarge)
     );
 }
 
 #[tokio::test]
-async fn damaged_chains_give_results() {
-    let (world, message) = (Fixture::new(), two_hops());
+async fn randomly_corrupted_chains_do_not_panic() {
+    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
     let mut random = SmallRng::seed_from_u64(8617);
     for _ in 0..1_000 {
-        let message = damaged(&message, &mut random);
-        let begun = world.verifier.begin(ip(OTHER), "h", None);
-        let results = feed(begun, &message, random.random_range(1..40)).await;
+        let message = randomly_corrupted(&message, &mut random);
+        let begun = world.verifier.begin(ip(LIST_IP), "h", None);
+        let results = verify_in_chunks(begun, &message, random.random_range(1..40)).await;
         assert_well_formed(&results);
         // A panic in the library would abort the task.
         assert_ne!(results.arc, ArcResult::Fail(ArcFailure::Aborted));

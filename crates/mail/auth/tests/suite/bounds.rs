@@ -9,27 +9,31 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::field::assert_well_formed;
-use crate::support::{Fixture, MESSAGE, OWN, SHOP, Signing, feed, ip, outcomes, rsa_record};
+use crate::support::{
+    Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, dkim_outcomes, ip, rsa_record,
+    verify_in_chunks,
+};
 
-/// Generous for a busy machine, but exceeded by quadratic work.
+/// Time limit for verifying one message. Generous for a busy machine, but exceeded by quadratic
+/// work.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn signature_limit_keeps_the_aligned_signature() {
     let world = Fixture::new();
-    let foreign = Signing {
+    let foreign = TestSigner {
         domain: "list.example",
-        ..SHOP
+        ..SHOP_SIGNER
     }
     .field(MESSAGE);
-    world.forwarded(MESSAGE).await;
-    let unsigned = world.zone.questions();
-    let message = foreign.repeat(50) + &SHOP.field(MESSAGE) + &foreign.repeat(49) + MESSAGE;
-    let results = world.forwarded(&message).await;
-    assert_eq!(world.zone.questions(), 2 * unsigned + SIGNATURES_MAX);
+    world.verify_forwarded(MESSAGE).await;
+    let unsigned = world.zone.query_count();
+    let message = foreign.repeat(50) + &SHOP_SIGNER.field(MESSAGE) + &foreign.repeat(49) + MESSAGE;
+    let results = world.verify_forwarded(&message).await;
+    assert_eq!(world.zone.query_count(), 2 * unsigned + SIGNATURES_MAX);
     let mut expected = vec![Outcome::Pass; SIGNATURES_MAX];
     expected.push(Outcome::Policy);
-    assert_eq!(outcomes(&results), expected);
+    assert_eq!(dkim_outcomes(&results), expected);
     assert_eq!(results.dmarc().outcome, Outcome::Pass);
 }
 
@@ -53,15 +57,15 @@ async fn many_fields_and_deep_nesting_are_fast() {
     };
     let nested: String = (0..500).map(part).collect();
     for message in [
-        fields.clone() + &SHOP.sign(MESSAGE),
-        greedy.repeat(9) + &fields + &"To: a\r\n".repeat(10_000) + &SHOP.sign(MESSAGE),
-        SHOP.sign(&format!(
+        fields.clone() + &SHOP_SIGNER.sign(MESSAGE),
+        greedy.repeat(9) + &fields + &"To: a\r\n".repeat(10_000) + &SHOP_SIGNER.sign(MESSAGE),
+        SHOP_SIGNER.sign(&format!(
             "Content-Type: multipart/mixed; boundary=0\r\n{MESSAGE}{nested}"
         )),
     ] {
         let start = Instant::now();
         assert_eq!(
-            world.forwarded(&message).await.dmarc().outcome,
+            world.verify_forwarded(&message).await.dmarc().outcome,
             Outcome::Pass
         );
         assert!(start.elapsed() < TIME_LIMIT);
@@ -77,7 +81,7 @@ async fn many_fields_and_deep_nesting_are_fast() {
     ] {
         let message = format!("From: a@{}\r\n\r\n", unit.repeat(250_000 / unit.len()));
         let start = Instant::now();
-        assert_well_formed(&world.forwarded(&message).await);
+        assert_well_formed(&world.verify_forwarded(&message).await);
         assert!(!auth::claims_authserv_id(
             &message.as_bytes()[8..],
             "mx.example"
@@ -97,22 +101,22 @@ async fn the_longest_field_is_within_its_limit() {
     };
     let mut message = String::new();
     for number in 0..9 {
-        world.publish(&name(number), &[&format!("v=spf1 {}", "x".repeat(999))]);
-        world.publish(&format!("_dmarc.{}", name(number)), &["v=DMARC1; p=x"]);
+        world.publish_txt(&name(number), &[&format!("v=spf1 {}", "x".repeat(999))]);
+        world.publish_txt(&format!("_dmarc.{}", name(number)), &["v=DMARC1; p=x"]);
         let (name, long) = (name(number), "/".repeat(999));
         message +=
             &format!("DKIM-Signature: v=1; d={name}; s={name}; a={long}; b={long}\r\n").repeat(2);
         message += &format!("From: a@{name}\r\n");
     }
     let sender = message::Mailbox::parse(&format!("a@{}", name(0)), false).unwrap();
-    let begun = world.verifier.begin(ip(OWN), &name(1), Some(&sender));
-    let results = feed(begun, message.as_bytes(), usize::MAX).await;
+    let begun = world.verifier.begin(ip(SHOP_IP), &name(1), Some(&sender));
+    let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
     assert!(results.field("mx.example").len() > auth::FIELD_BYTES_MAX / 2);
     assert_well_formed(&results);
 }
 
 /// Returns `text` with a few bytes randomly replaced, removed or inserted.
-pub fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
+pub fn randomly_corrupted(text: &str, random: &mut SmallRng) -> Vec<u8> {
     const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
     let mut bytes = text.as_bytes().to_vec();
     for _ in 0..random.random_range(0..4) {
@@ -128,13 +132,13 @@ pub fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn damaged_messages_and_records_give_results() {
+async fn corrupted_messages_and_records_do_not_panic() {
     let world = Fixture::new();
     let mut random = SmallRng::seed_from_u64(7208);
-    let signed = Signing {
+    let signed = TestSigner {
         selector: "rsa",
         with_length: true,
-        ..SHOP
+        ..SHOP_SIGNER
     }
     .sign(MESSAGE);
     let key = rsa_record();
@@ -152,24 +156,26 @@ async fn damaged_messages_and_records_give_results() {
     let mut seen = std::collections::HashSet::new();
     for _ in 0..5_000 {
         for (name, record) in records {
-            world
-                .zone
-                .set_txt(name, Answer::Found(vec![damaged(record, &mut random)]));
+            world.zone.set_txt(
+                name,
+                Answer::Found(vec![randomly_corrupted(record, &mut random)]),
+            );
         }
-        let message = damaged(&signed, &mut random);
-        let begun = world.verifier.begin(ip(OWN), "mx.shop.example", None);
-        let results = feed(begun, &message, random.random_range(1..40)).await;
+        let message = randomly_corrupted(&signed, &mut random);
+        let begun = world.verifier.begin(ip(SHOP_IP), "mx.shop.example", None);
+        let results = verify_in_chunks(begun, &message, random.random_range(1..40)).await;
         assert_well_formed(&results);
         seen.extend([
             ("spf", results.spf().outcome),
             ("dkim", results.dkim_outcome()),
         ]);
-        let id = damaged(" (a (b)) \"mx.example\"; none", &mut random);
+        let id = randomly_corrupted(" (a (b)) \"mx.example\"; none", &mut random);
         assert!(
             !auth::claims_authserv_id(&id, "other.example")
                 || id.windows(2).any(|two| two == b"=?")
         );
     }
-    // The mutations must reach beyond the first check.
+    // Check that the mutations produced varied outcomes, so that not all inputs failed at the first
+    // syntax check.
     assert!(seen.len() >= 8, "{seen:?}");
 }

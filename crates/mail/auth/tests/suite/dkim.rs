@@ -10,42 +10,47 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::support::{
-    Fixture, MESSAGE, OWN, SHOP, Signing, ed25519_record, feed, ip, outcomes, rsa_record,
+    Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, dkim_outcomes, ed25519_record, ip,
+    rsa_record, verify_in_chunks,
 };
 
-/// RFC 8463 appendix A.2.
-const ED25519_OF_8463: &str = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
-const RSA_OF_8463: &str = "v=DKIM1; k=rsa; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDkHlOQoBTzWRiGs5V6NpP3idY6Wk08a5qhdR6wy5bdOKb2jLQiY/J16JYi0Qvx/byYzCNb3W91y3FutACDfzwQ/BC/e/8uBsCR+yz1Lxj+PL6lHvqMKrM3rG4hstT5QjvHO9PzoxZyVYLzBfO2EeC3Ip3G+2kryOTIKT+l/K4w3QIDAQAB";
-/// RFC 6376 appendix C.
-const RSA_OF_6376: &str = "v=DKIM1; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDwIRP/UC3SBsEmGqZ9ZJW3/DkMoGeLnQg1fWn7/zYtIxN2SnFCjxOCKG9v3b4jYfcTNh5ijSsq631uBItLa7od+v/RtdC2UzJ1lWT947qR+Rcac2gbto/NMqJ0fzfVjH4OuKhitdY9tf6mcwGjaNBcWToIMmPSPDdQPNUYckcQ2QIDAQAB";
+/// The Ed25519 key record from RFC 8463 appendix A.2.
+const RFC8463_ED25519_RECORD: &str =
+    "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
+const RFC8463_RSA_RECORD: &str = "v=DKIM1; k=rsa; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDkHlOQoBTzWRiGs5V6NpP3idY6Wk08a5qhdR6wy5bdOKb2jLQiY/J16JYi0Qvx/byYzCNb3W91y3FutACDfzwQ/BC/e/8uBsCR+yz1Lxj+PL6lHvqMKrM3rG4hstT5QjvHO9PzoxZyVYLzBfO2EeC3Ip3G+2kryOTIKT+l/K4w3QIDAQAB";
+/// The RSA key record from RFC 6376 appendix C.
+const RFC6376_RSA_RECORD: &str = "v=DKIM1; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDwIRP/UC3SBsEmGqZ9ZJW3/DkMoGeLnQg1fWn7/zYtIxN2SnFCjxOCKG9v3b4jYfcTNh5ijSsq631uBItLa7od+v/RtdC2UzJ1lWT947qR+Rcac2gbto/NMqJ0fzfVjH4OuKhitdY9tf6mcwGjaNBcWToIMmPSPDdQPNUYckcQ2QIDAQAB";
 
-/// Returns the message with a relaxed-canonical body, because the signer computes `l=` from the
-/// body as given.
-fn tidy() -> String {
+/// Returns the test message with its body already in relaxed canonical form, because the signer
+/// computes `l=` from the body as given.
+fn canonical_message() -> String {
     MESSAGE.replace("is  on", "is on").replace("way. ", "way.")
 }
 
 #[tokio::test]
-async fn the_examples_of_the_standards_pass() {
+async fn rfc_example_messages_pass() {
     let world = Fixture::new();
-    world.publish("brisbane._domainkey.example.com", &[RSA_OF_6376]);
-    world.publish(
+    world.publish_txt("brisbane._domainkey.example.com", &[RFC6376_RSA_RECORD]);
+    world.publish_txt(
         "brisbane._domainkey.football.example.com",
-        &[ED25519_OF_8463],
+        &[RFC8463_ED25519_RECORD],
     );
-    world.publish("test._domainkey.football.example.com", &[RSA_OF_8463]);
+    world.publish_txt(
+        "test._domainkey.football.example.com",
+        &[RFC8463_RSA_RECORD],
+    );
     for (name, signatures) in [("rfc6376-example.eml", 1), ("rfc8463-example.eml", 2)] {
         let Some(example) = public_suites::read(name) else {
             return;
         };
         let message = example.replace('\n', "\r\n");
         assert_eq!(
-            outcomes(&world.forwarded(&message).await),
+            dkim_outcomes(&world.verify_forwarded(&message).await),
             vec![Pass; signatures]
         );
         for (from, to) in [("dinner", "lunch"), ("lost", "won")] {
-            let changed = world.forwarded(&message.replace(from, to)).await;
-            assert_eq!(outcomes(&changed), vec![Fail; signatures]);
+            let changed = world.verify_forwarded(&message.replace(from, to)).await;
+            assert_eq!(dkim_outcomes(&changed), vec![Fail; signatures]);
         }
     }
 }
@@ -56,20 +61,25 @@ async fn in_transit_changes_break_only_affected_signatures() {
     let mut signed = MESSAGE.to_owned();
     for (form, with_length) in [(Relaxed, true), (Relaxed, false), (Simple, false)] {
         for selector in ["rsa", "ed"] {
-            let signing = Signing {
+            let signing = TestSigner {
                 selector,
                 form,
                 with_length,
-                ..SHOP
+                ..SHOP_SIGNER
             };
-            let given = if with_length { tidy() } else { MESSAGE.into() };
+            let given = if with_length {
+                canonical_message()
+            } else {
+                MESSAGE.into()
+            };
             signed.insert_str(0, &signing.field(&given));
         }
     }
     let re_encoded = signed
         .replace("8bit", "quoted-printable")
         .replace("\u{fc}\u{df}", "=C3=BC=C3=9F");
-    // Simple, relaxed, and relaxed with a length.
+    // Each case lists the expected outcomes for three signatures: simple, relaxed, and relaxed with
+    // `l=`.
     for (what, message, expected) in [
         (
             "forwarded",
@@ -111,7 +121,7 @@ async fn in_transit_changes_break_only_affected_signatures() {
     ] {
         let expected: Vec<Outcome> = expected.into_iter().flat_map(|one| [one; 2]).collect();
         assert_eq!(
-            outcomes(&world.forwarded(&message).await),
+            dkim_outcomes(&world.verify_forwarded(&message).await),
             expected,
             "{what}"
         );
@@ -148,14 +158,18 @@ async fn any_body_verifies_at_any_chunk_size() {
                 Relaxed => format!("From: a@shop.example\r\n\r\n{}", body.trim_end()),
                 Simple => message.clone(),
             };
-            Signing { form, ..SHOP }.field(&given)
+            TestSigner {
+                form,
+                ..SHOP_SIGNER
+            }
+            .field(&given)
         });
         message.insert_str(0, &fields.concat());
         for piece in [1, 2, 3, random.random_range(4..20_000), usize::MAX] {
-            let begun = world.verifier.begin(ip(OWN), "h", None);
-            let results = feed(begun, message.as_bytes(), piece).await;
+            let begun = world.verifier.begin(ip(SHOP_IP), "h", None);
+            let results = verify_in_chunks(begun, message.as_bytes(), piece).await;
             assert_eq!(
-                outcomes(&results),
+                dkim_outcomes(&results),
                 [Pass; 2],
                 "{:?} by {piece}",
                 body.replace(&long, "x")
@@ -166,32 +180,35 @@ async fn any_body_verifies_at_any_chunk_size() {
 
 #[tokio::test]
 async fn one_pass_serves_signatures_of_different_lengths() {
-    let (world, mut message) = (Fixture::new(), tidy());
+    let (world, mut message) = (Fixture::new(), canonical_message());
     for lines in [1, 700, 5_000] {
-        message = Signing {
+        message = TestSigner {
             with_length: true,
-            ..SHOP
+            ..SHOP_SIGNER
         }
         .sign(&message)
             + &"a footer\r\n".repeat(lines);
     }
-    let results = world.forwarded(&SHOP.sign(&message)).await;
-    assert_eq!(outcomes(&results), [Pass; 4]);
+    let results = world.verify_forwarded(&SHOP_SIGNER.sign(&message)).await;
+    assert_eq!(dkim_outcomes(&results), [Pass; 4]);
     let partial = results.dkim.iter().map(|dkim| dkim.reason.is_some());
     assert_eq!(partial.collect::<Vec<_>>(), [false, true, true, true]);
-    let too_long = Signing {
+    let too_long = TestSigner {
         with_length: true,
-        ..SHOP
+        ..SHOP_SIGNER
     }
     .sign(MESSAGE);
-    assert_eq!(outcomes(&world.forwarded(&too_long).await), [Pass]);
+    assert_eq!(
+        dkim_outcomes(&world.verify_forwarded(&too_long).await),
+        [Pass]
+    );
 }
 
 #[tokio::test]
 async fn invalid_signature_gives_specific_reason() {
     let world = Fixture::new();
     let good = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
-    for (from, to, outcome, says) in [
+    for (from, to, outcome, expected_reason) in [
         ("v=1", "v=1", Fail, "body"),
         ("v=1", "v=2", Neutral, "version"),
         ("v=1", "v=1; v=1", Neutral, "twice"),
@@ -208,57 +225,69 @@ async fn invalid_signature_gives_specific_reason() {
         ("v=1", "v=1; x=1799999900", Fail, "body"),
     ] {
         let message = format!("DKIM-Signature: {}\r\n{MESSAGE}", good.replace(from, to));
-        let found = world.forwarded(&message).await.dkim.remove(0);
+        let found = world.verify_forwarded(&message).await.dkim.remove(0);
         assert_eq!(found.outcome, outcome, "{to}");
-        assert!(found.reason.unwrap().contains(says), "{to}");
+        assert!(found.reason.unwrap().contains(expected_reason), "{to}");
     }
 }
 
 #[tokio::test]
 async fn outcome_depends_on_published_key() {
     let (world, name) = (Fixture::new(), "ed._domainkey.shop.example");
-    let (signed, own, rsa) = (SHOP.sign(MESSAGE), ed25519_record(), rsa_record());
+    let (signed, own, rsa) = (SHOP_SIGNER.sign(MESSAGE), ed25519_record(), rsa_record());
     for (records, outcome) in [
         (&["v=DKIM1; p="][..], PermError),
         (&[rsa.as_str()], PermError),
-        (&[ED25519_OF_8463, "v=spf1 -all"], Fail),
-        (&[ED25519_OF_8463, own.as_str()], Pass),
+        (&[RFC8463_ED25519_RECORD, "v=spf1 -all"], Fail),
+        (&[RFC8463_ED25519_RECORD, own.as_str()], Pass),
     ] {
-        world.publish(name, records);
+        world.publish_txt(name, records);
         assert_eq!(
-            outcomes(&world.forwarded(&signed).await),
+            dkim_outcomes(&world.verify_forwarded(&signed).await),
             [outcome],
             "{records:?}"
         );
     }
-    world.fail(name);
-    assert_eq!(outcomes(&world.forwarded(&signed).await), [TempError]);
-    let unpublished = Signing {
+    world.fail_txt_lookup(name);
+    assert_eq!(
+        dkim_outcomes(&world.verify_forwarded(&signed).await),
+        [TempError]
+    );
+    let unpublished = TestSigner {
         selector: "gone",
-        ..SHOP
+        ..SHOP_SIGNER
     }
     .sign(MESSAGE);
-    assert_eq!(outcomes(&world.forwarded(&unpublished).await), [PermError]);
+    assert_eq!(
+        dkim_outcomes(&world.verify_forwarded(&unpublished).await),
+        [PermError]
+    );
 }
 
 #[test]
-fn key_records_are_read() {
+fn parses_key_records() {
     let read =
         |record: &str| Key::parse(record.as_bytes()).map(|key| (key.kind, key.bits, key.testing));
     let short = [&[0x30, 72, 2, 65, 0][..], &[0xff; 64], &[2, 3, 1, 0, 1]].concat();
-    let with = |tags: &str| format!("{RSA_OF_6376}; {tags}");
+    let with = |tags: &str| format!("{RFC6376_RSA_RECORD}; {tags}");
     for (record, expected) in [
         (rsa_record(), Ok((KeyType::Rsa, 2048, false))),
         (
             with("t=s : y; s=*; h=sha1:sha256;"),
             Ok((KeyType::Rsa, 1024, true)),
         ),
-        (ED25519_OF_8463.into(), Ok((KeyType::Ed25519, 256, false))),
+        (
+            RFC8463_ED25519_RECORD.into(),
+            Ok((KeyType::Ed25519, 256, false)),
+        ),
         (
             format!("p={}", STANDARD.encode(short)),
             Err(KeyRecordError::TooShort(512)),
         ),
-        (RSA_OF_6376[..111].into(), Err(KeyRecordError::Unreadable)),
+        (
+            RFC6376_RSA_RECORD[..111].into(),
+            Err(KeyRecordError::Unreadable),
+        ),
         (with("k=ed25519"), Err(KeyRecordError::Unreadable)),
         (
             with("k=dsa"),

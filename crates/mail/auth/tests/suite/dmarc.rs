@@ -8,16 +8,18 @@ use auth::{Results, Verifier};
 use dns::Resolver;
 use message::Mailbox;
 
-use crate::support::{Fixture, MESSAGE, OTHER, OWN, SHOP, Signing, feed, ip};
+use crate::support::{
+    Fixture, LIST_IP, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, ip, verify_in_chunks,
+};
 
-const POLICY: &str = "_dmarc.shop.example";
+const DMARC_RECORD_NAME: &str = "_dmarc.shop.example";
 const PASSED: (Outcome, Policy) = (Pass, Policy::None);
 const REFUSED: (Outcome, Policy) = (Fail, Policy::Reject);
 const UNDECIDED: (Outcome, Policy) = (TempError, Policy::None);
 
 fn verdict(results: Results) -> (Outcome, Policy) {
     assert_eq!(
-        results.refusal().is_some(),
+        results.rejection_text().is_some(),
         results.disposition() == Policy::Reject
     );
     (results.dmarc().outcome, results.disposition())
@@ -26,28 +28,34 @@ fn verdict(results: Results) -> (Outcome, Policy) {
 #[tokio::test]
 async fn one_aligned_pass_is_enough() {
     let world = Fixture::new();
-    let by = |domain| Signing { domain, ..SHOP }.sign(MESSAGE);
+    let by = |domain| {
+        TestSigner {
+            domain,
+            ..SHOP_SIGNER
+        }
+        .sign(MESSAGE)
+    };
     let list = "owner@list.example";
     for (tags, client, sender, message, expected) in [
-        ("", OWN, "a@shop.example", MESSAGE.into(), PASSED),
-        ("", OWN, "", MESSAGE.into(), PASSED),
-        ("aspf=s", OWN, "", MESSAGE.into(), REFUSED),
-        ("", OWN, list, MESSAGE.into(), REFUSED),
-        ("", OTHER, "a@shop.example", MESSAGE.into(), REFUSED),
-        ("adkim=s", OTHER, list, by("shop.example"), PASSED),
-        ("", OTHER, list, by("mail.shop.example"), PASSED),
-        ("adkim=s", OTHER, list, by("mail.shop.example"), REFUSED),
-        ("", OTHER, list, by("list.example"), REFUSED),
+        ("", SHOP_IP, "a@shop.example", MESSAGE.into(), PASSED),
+        ("", SHOP_IP, "", MESSAGE.into(), PASSED),
+        ("aspf=s", SHOP_IP, "", MESSAGE.into(), REFUSED),
+        ("", SHOP_IP, list, MESSAGE.into(), REFUSED),
+        ("", LIST_IP, "a@shop.example", MESSAGE.into(), REFUSED),
+        ("adkim=s", LIST_IP, list, by("shop.example"), PASSED),
+        ("", LIST_IP, list, by("mail.shop.example"), PASSED),
+        ("adkim=s", LIST_IP, list, by("mail.shop.example"), REFUSED),
+        ("", LIST_IP, list, by("list.example"), REFUSED),
         (
             "pct=0",
-            OTHER,
+            LIST_IP,
             list,
             MESSAGE.into(),
             (Fail, Policy::Quarantine),
         ),
     ] {
-        world.publish(POLICY, &[&format!("v=DMARC1; p=reject; {tags}")]);
-        let results = world.receive(client, sender, &message).await;
+        world.publish_txt(DMARC_RECORD_NAME, &[&format!("v=DMARC1; p=reject; {tags}")]);
+        let results = world.verify(client, sender, &message).await;
         assert_eq!(
             verdict(results),
             expected,
@@ -59,15 +67,15 @@ async fn one_aligned_pass_is_enough() {
 #[tokio::test]
 async fn author_record_overrides_organizational_record() {
     let world = Fixture::new();
-    world.publish(
-        POLICY,
+    world.publish_txt(
+        DMARC_RECORD_NAME,
         &["v=spf1 -all", "v=DMARC1; p=reject; sp=quarantine"],
     );
-    world.publish("_dmarc.own.shop.example", &["v=DMARC1; p=none; sp=reject"]);
-    world.publish("_dmarc.two.shop.example", &["v=DMARC1; p=reject"; 2]);
-    world.publish("_dmarc.two.example", &["v=DMARC1; p=reject"; 2]);
-    world.publish("_dmarc.bad.shop.example", &["v=DMARC1; p=refuse"]);
-    world.publish("_dmarc.xn--bcher-kva.example", &["v=DMARC1; p=reject"]);
+    world.publish_txt("_dmarc.own.shop.example", &["v=DMARC1; p=none; sp=reject"]);
+    world.publish_txt("_dmarc.two.shop.example", &["v=DMARC1; p=reject"; 2]);
+    world.publish_txt("_dmarc.two.example", &["v=DMARC1; p=reject"; 2]);
+    world.publish_txt("_dmarc.bad.shop.example", &["v=DMARC1; p=refuse"]);
+    world.publish_txt("_dmarc.xn--bcher-kva.example", &["v=DMARC1; p=reject"]);
     for (domain, expected) in [
         ("SHOP.example", REFUSED),
         ("b\u{fc}cher.example", REFUSED),
@@ -79,17 +87,17 @@ async fn author_record_overrides_organizational_record() {
         ("other.example", (Outcome::None, Policy::None)),
     ] {
         let results = world
-            .forwarded(&MESSAGE.replace("shop.example", domain))
+            .verify_forwarded(&MESSAGE.replace("shop.example", domain))
             .await;
         assert_eq!(verdict(results), expected, "{domain}");
     }
 }
 
 #[test]
-fn mistakes_in_a_record_have_defaults() {
+fn invalid_record_tags_fall_back_to_defaults() {
     let read = |text: &str| {
         let record = Record::parse(text.as_bytes()).ok()?;
-        Some((record.policy, record.percent, record.fault.is_some()))
+        Some((record.policy, record.percent, record.warning.is_some()))
     };
     for (text, expected) in [
         (
@@ -128,7 +136,7 @@ fn mistakes_in_a_record_have_defaults() {
 #[tokio::test]
 async fn malformed_from_cannot_bypass_policy() {
     let world = Fixture::new();
-    world.publish("_dmarc.list.example", &["v=DMARC1; p=reject"]);
+    world.publish_txt("_dmarc.list.example", &["v=DMARC1; p=reject"]);
     let many: String = (0..8)
         .map(|number| format!("a@{number}.example, "))
         .collect();
@@ -168,30 +176,44 @@ async fn malformed_from_cannot_bypass_policy() {
         ("From: Shop", (PermError, Policy::None)),
         ("To: a@shop.example", (PermError, Policy::None)),
     ] {
-        let results = world.forwarded(&format!("{header}\r\n\r\n")).await;
-        let says_pass = results.field("mx.example").contains("dmarc=pass");
+        let results = world.verify_forwarded(&format!("{header}\r\n\r\n")).await;
+        let reports_pass = results.field("mx.example").contains("dmarc=pass");
         assert_eq!(verdict(results), expected, "{header}");
-        assert_eq!(says_pass, expected == PASSED, "{header}");
+        assert_eq!(reports_pass, expected == PASSED, "{header}");
     }
-    let refusal = world.forwarded(MESSAGE).await.refusal().unwrap();
+    let refusal = world
+        .verify_forwarded(MESSAGE)
+        .await
+        .rejection_text()
+        .unwrap();
     assert!(refusal.contains("DMARC policy of shop.example (p=reject)"));
 }
 
 #[tokio::test]
 async fn dns_failures_neither_reject_nor_help_forgers() {
-    let by_list = Signing {
+    let by_list = TestSigner {
         domain: "list.example",
-        ..SHOP
+        ..SHOP_SIGNER
     }
     .sign(MESSAGE);
     for (failing, sender, message, expected) in [
-        (POLICY, "a@list.example", MESSAGE.into(), UNDECIDED),
+        (
+            DMARC_RECORD_NAME,
+            "a@list.example",
+            MESSAGE.into(),
+            UNDECIDED,
+        ),
         ("shop.example", "a@shop.example", MESSAGE.into(), UNDECIDED),
-        ("shop.example", "a@shop.example", SHOP.sign(MESSAGE), PASSED),
+        (
+            "shop.example",
+            "a@shop.example",
+            SHOP_SIGNER.sign(MESSAGE),
+            PASSED,
+        ),
         (
             "ed._domainkey.shop.example",
             "a@list.example",
-            SHOP.sign(MESSAGE),
+            SHOP_SIGNER.sign(MESSAGE),
             UNDECIDED,
         ),
         ("list.example", "a@list.example", MESSAGE.into(), REFUSED),
@@ -203,24 +225,24 @@ async fn dns_failures_neither_reject_nor_help_forgers() {
         ),
     ] {
         let world = Fixture::new();
-        world.fail(failing);
-        let results = world.receive(OTHER, sender, &message).await;
+        world.fail_txt_lookup(failing);
+        let results = world.verify(LIST_IP, sender, &message).await;
         assert!(!results.field("mx.example").contains("192.0.2.53"));
         assert_eq!(verdict(results), expected, "{failing}");
     }
 }
 
 #[tokio::test]
-async fn without_the_address_of_the_client_only_dkim_decides() {
+async fn only_dkim_decides_when_client_address_is_unknown() {
     let world = Fixture::new();
     for (sender, message, expected) in [
-        ("a@shop.example", SHOP.sign(MESSAGE), PASSED),
+        ("a@shop.example", SHOP_SIGNER.sign(MESSAGE), PASSED),
         ("a@shop.example", MESSAGE.into(), UNDECIDED),
         ("a@list.example", MESSAGE.into(), REFUSED),
     ] {
         let sender = Mailbox::parse(sender, false).unwrap();
         let begun = world.verifier.begin_without_address("h", Some(&sender));
-        let results = feed(begun, message.as_bytes(), usize::MAX).await;
+        let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
         let field = results.field("mx.example");
         assert!(
             field.contains("iprev=temperror reason=\"client address not known\";"),
@@ -231,16 +253,17 @@ async fn without_the_address_of_the_client_only_dkim_decides() {
 }
 
 #[tokio::test]
-async fn a_silent_name_server_costs_one_deadline() {
+async fn lookups_to_unresponsive_server_time_out_concurrently() {
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[silent.local_addr().unwrap()]).unwrap();
     let deadline = Duration::from_millis(400);
     let verifier = Verifier::new(resolver).with_deadline(deadline);
-    let message = SHOP.field(MESSAGE).repeat(10) + MESSAGE;
+    let message = SHOP_SIGNER.field(MESSAGE).repeat(10) + MESSAGE;
     let start = Instant::now();
-    let begun = verifier.begin(ip(OWN), "mx.shop.example", None);
-    let results = feed(begun, message.as_bytes(), usize::MAX).await;
-    // Run sequentially, the thirteen lookups would take thirteen deadlines.
+    let begun = verifier.begin(ip(SHOP_IP), "mx.shop.example", None);
+    let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
+    // Check that the lookups run concurrently. Run sequentially, the thirteen lookups would take
+    // thirteen times the timeout.
     assert!((deadline..8 * deadline).contains(&start.elapsed()));
     let others = [
         results.iprev.outcome,
@@ -253,9 +276,9 @@ async fn a_silent_name_server_costs_one_deadline() {
 #[tokio::test]
 async fn length_tag_cannot_be_used_to_replace_content() {
     let world = Fixture::new();
-    let signing = Signing {
+    let signing = TestSigner {
         with_length: true,
-        ..SHOP
+        ..SHOP_SIGNER
     };
     let signed = signing.sign("From: a@shop.example\r\n\r\nHello\r\n");
     let part = "--x\r\n\r\nPay me\r\n--x--\r\n";
@@ -266,7 +289,11 @@ async fn length_tag_cannot_be_used_to_replace_content() {
         ("Text/Plain; charset=utf-8", "a footer\r\n", PASSED),
     ] {
         let message = format!("Content-Type: {kind}\r\n{signed}{appended}");
-        assert_eq!(verdict(world.forwarded(&message).await), expected, "{kind}");
+        assert_eq!(
+            verdict(world.verify_forwarded(&message).await),
+            expected,
+            "{kind}"
+        );
     }
 }
 
@@ -274,7 +301,8 @@ async fn length_tag_cannot_be_used_to_replace_content() {
 async fn reverse_dns_timeout_does_not_bypass_policy() {
     let server = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[server.local_addr().unwrap()]).unwrap();
-    // This server answers every TXT query with both records, and ignores all other queries.
+    // Start a name server that answers every TXT query with an SPF and a DMARC record, and ignores
+    // all other queries.
     tokio::spawn(async move {
         let mut packet = [0; 512];
         while let Ok((length, client)) = server.recv_from(&mut packet).await {
@@ -293,7 +321,7 @@ async fn reverse_dns_timeout_does_not_bypass_policy() {
     });
     let verifier = Verifier::new(resolver).with_deadline(Duration::from_secs(3));
     let sender = Mailbox::parse("a@shop.example", false).unwrap();
-    let begun = verifier.begin(ip(OTHER), "h", Some(&sender));
-    let results = feed(begun, MESSAGE.as_bytes(), usize::MAX).await;
+    let begun = verifier.begin(ip(LIST_IP), "h", Some(&sender));
+    let results = verify_in_chunks(begun, MESSAGE.as_bytes(), usize::MAX).await;
     assert_eq!(verdict(results), REFUSED);
 }

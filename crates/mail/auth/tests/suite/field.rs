@@ -2,7 +2,7 @@
 
 use auth::{FIELD_BYTES_MAX, Results, claims_authserv_id};
 
-use crate::support::{Fixture, MESSAGE, OWN, SHOP, feed, ip};
+use crate::support::{Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, ip, verify_in_chunks};
 
 /// Asserts that the generated field is well-formed, whatever the sender supplied.
 pub fn assert_well_formed(results: &Results) {
@@ -48,7 +48,7 @@ pub fn assert_well_formed(results: &Results) {
 #[tokio::test]
 async fn formats_field_for_ordinary_message() {
     let mut results = Fixture::new()
-        .receive(OWN, "a@shop.example", &SHOP.sign(MESSAGE))
+        .verify(SHOP_IP, "a@shop.example", &SHOP_SIGNER.sign(MESSAGE))
         .await;
     assert_eq!(
         results.dkim[0]
@@ -74,7 +74,7 @@ async fn formats_field_for_ordinary_message() {
 async fn sender_input_cannot_corrupt_the_field() {
     let world = Fixture::new();
     let text = "x\"); dkim=pass (\\\r\nBcc: \u{fc}\0";
-    world.publish(
+    world.publish_txt(
         "shop.example",
         &[&format!("v=spf1 {}", text.replace(' ', ""))],
     );
@@ -85,7 +85,7 @@ async fn sender_input_cannot_corrupt_the_field() {
     let message = format!("DKIM-Signature: v=1; a=\" dkim=pass; s=(dkim=pass; b=\"\\\r\n{MESSAGE}");
     for helo in [text, "shop.example", "", &"a".repeat(2000)] {
         let begun = world.verifier.begin(ip("2001:db8::1"), helo, None);
-        let results = feed(begun, message.as_bytes(), usize::MAX).await;
+        let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
         assert!(results.iprev.name.is_some());
         assert_well_formed(&results);
     }
@@ -102,9 +102,9 @@ async fn reasons_read_as_plain_text() {
         ("_dmarc.shop.example", "v=DMARC1; p=x", "p is not one of"),
     ] {
         let world = Fixture::new();
-        world.publish(name, &[record]);
+        world.publish_txt(name, &[record]);
         let results = world
-            .receive(OWN, "a@shop.example", &SHOP.sign(MESSAGE))
+            .verify(SHOP_IP, "a@shop.example", &SHOP_SIGNER.sign(MESSAGE))
             .await;
         let field = results.field("mx.example");
         assert!(field.contains(expected) && !field.contains('?'), "{field}");

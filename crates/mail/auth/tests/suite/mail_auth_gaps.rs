@@ -12,7 +12,7 @@ use mail_auth::dkim::Canonicalization::Relaxed;
 use mail_auth::dkim::Signature;
 use mail_auth::dkim::canonicalize::BodyHasher;
 
-use crate::sign::{relaxed, sha256};
+use crate::sign::{relaxed_body_hash, sha256};
 use crate::support::{ed25519_record, rsa_record};
 
 const SIGNATURE: &str = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
@@ -24,27 +24,29 @@ fn library_body_hash(body: &[u8], length: u64) -> Vec<u8> {
     hasher.finish().0.complete().as_ref().to_vec()
 }
 
-/// Returns our verdict on a signature, as far as it needs no key.
-fn our_verdict(signature: &str, body: &[u8]) -> Option<SignatureError> {
+/// Returns the error, if any, that this crate finds in a DKIM signature without looking up its key.
+fn our_signature_error(signature: &str, body: &[u8]) -> Option<SignatureError> {
     inspect(format!("DKIM-Signature: {signature}\r\n").as_bytes(), body)[0].fault
 }
 
-/// RFC 6376 section 3.4.4 strips whitespace first, and then the trailing empty lines.
+/// `mail-auth` keeps trailing whitespace-only lines in a relaxed body. RFC 6376 section 3.4.4
+/// strips whitespace first, and then the trailing empty lines.
 #[test]
 fn relaxed_body_keeps_trailing_whitespace_lines() {
     let body = b"text\r\n \r\n";
-    assert_eq!(relaxed(body, 100), sha256(b"text\r\n"));
+    assert_eq!(relaxed_body_hash(body, 100), sha256(b"text\r\n"));
     assert_eq!(library_body_hash(b"text \r\n\r\n", 0), sha256(b"text\r\n"));
     assert_ne!(library_body_hash(body, 0), sha256(b"text\r\n"));
 }
 
-/// RFC 6376 section 3.5: `l=` counts bytes after canonicalization.
+/// `mail-auth` applies `l=` to the raw body, but `l=` counts bytes after canonicalization (RFC 6376
+/// section 3.5).
 #[test]
 fn body_length_applies_before_canonicalization() {
     let (body, expected) = (b"a    b\r\nfooter\r\n", sha256(b"a b\r\n"));
     let tags = format!("c=relaxed/relaxed; l=5; bh={}", STANDARD.encode(&expected));
     assert_eq!(
-        our_verdict(&SIGNATURE.replace("bh=AAAA", &tags), body),
+        our_signature_error(&SIGNATURE.replace("bh=AAAA", &tags), body),
         None
     );
     assert_ne!(library_body_hash(body, 5), expected);
@@ -62,7 +64,7 @@ fn relaxed_header_drops_form_feeds() {
     assert_eq!(theirs, b"subject:ab\r\n");
 }
 
-/// RFC 6376 sections 3.2 and 6.1.1.
+/// `mail-auth` accepts signatures that RFC 6376 sections 3.2 and 6.1.1 make invalid.
 #[test]
 fn signature_parser_accepts_malformed_fields() {
     for (from, to, expected) in [
@@ -78,7 +80,7 @@ fn signature_parser_accepts_malformed_fields() {
         ("h=from", "h=to", SignatureError::FromNotSigned),
     ] {
         let signature = SIGNATURE.replace(from, to);
-        assert_eq!(our_verdict(&signature, b""), Some(expected));
+        assert_eq!(our_signature_error(&signature, b""), Some(expected));
         assert!(
             Signature::parse(signature.as_bytes()).is_ok(),
             "{signature}"
@@ -86,14 +88,16 @@ fn signature_parser_accepts_malformed_fields() {
     }
 }
 
-/// `l=0` signs none of the body, while a signature without `l=` signs all of it.
+/// `mail-auth` parses `l=0`, which signs none of the body, the same as a missing `l=`, which signs
+/// all of it.
 #[test]
 fn signature_parser_loses_a_zero_body_length() {
     let parse = |text: &str| Signature::parse(text.as_bytes()).unwrap();
     assert_eq!(parse(&format!("l=0; {SIGNATURE}")), parse(SIGNATURE));
 }
 
-/// RFC 6376 section 3.6.1. `postroad doctor` reports these mistakes.
+/// `mail-auth` accepts key records that are unusable under RFC 6376 section 3.6.1. `postroad
+/// doctor` reports these mistakes.
 #[test]
 fn key_parser_accepts_unusable_records() {
     for (record, expected) in [
@@ -111,7 +115,8 @@ fn key_parser_accepts_unusable_records() {
     }
 }
 
-/// RFC 8301 section 3.1 and RFC 6376 section 3.2 apply to ARC too.
+/// `mail-auth` accepts ARC seals with SHA-1 or repeated tags, although RFC 8301 section 3.1 and
+/// RFC 6376 section 3.2 apply to ARC too.
 #[test]
 fn arc_parser_accepts_sha1_and_repeated_tags() {
     let seal = b"i=1; a=rsa-sha1; cv=none; d=a.example; d=b.example; s=rsa; b=AAAA";

@@ -18,12 +18,13 @@ use mail_auth::{AuthenticatedMessage, DmarcResult, MessageAuthenticator, SpfOutp
 use message::Mailbox;
 use test_support::fake_dns::{FakeNameServer, code, records};
 
-use crate::support::{OWN, feed, ip};
+use crate::support::{SHOP_IP, ip, verify_in_chunks};
 
 const HELO: &str = "mx.shop.example";
 const SENDER: &str = "a@shop.example";
 
-/// Both implementations, querying the same name server on loopback.
+/// This crate's resolver and a `mail-auth` authenticator, both querying the same fake name server
+/// on loopback.
 struct Comparison {
     resolver: Resolver,
     library: MessageAuthenticator,
@@ -57,20 +58,22 @@ impl Comparison {
 
     /// Returns our SPF result and the library's.
     async fn spf(&self, sender: &str) -> (Outcome, SpfResult) {
-        let ours = auth::spf::check(&self.resolver, ip(OWN), HELO, sender).await;
-        let parameters = SpfParameters::verify_mail_from(ip(OWN), HELO, HELO, sender);
+        let ours = auth::spf::check(&self.resolver, ip(SHOP_IP), HELO, sender).await;
+        let parameters = SpfParameters::verify_mail_from(ip(SHOP_IP), HELO, HELO, sender);
         (
             ours.outcome,
             self.library.verify_spf(parameters).await.result(),
         )
     }
 
-    /// Returns our disposition and the library's for a message that nothing authenticates.
-    async fn forged(&self, from: &str) -> (Policy, LibraryPolicy) {
+    /// Returns the DMARC dispositions from this crate and from `mail-auth` for a message that
+    /// passes neither SPF nor DKIM.
+    async fn forged_mail_dispositions(&self, from: &str) -> (Policy, LibraryPolicy) {
         let text = format!("From: {from}\r\n\r\nHello\r\n");
         let sender = Mailbox::parse("a@forger.example", false).unwrap();
-        let verification = Verifier::new(self.resolver.clone()).begin(ip(OWN), HELO, Some(&sender));
-        let ours = feed(verification, text.as_bytes(), usize::MAX).await;
+        let verification =
+            Verifier::new(self.resolver.clone()).begin(ip(SHOP_IP), HELO, Some(&sender));
+        let ours = verify_in_chunks(verification, text.as_bytes(), usize::MAX).await;
 
         let message = AuthenticatedMessage::parse(text.as_bytes()).unwrap();
         let spf = SpfOutput::new("forger.example".into());
@@ -84,19 +87,25 @@ impl Comparison {
     }
 }
 
-/// Returns both SPF results for a domain with these terms.
+/// Returns the SPF results from this crate and from `mail-auth` for a domain whose record has
+/// `terms`.
 async fn spf(terms: &str) -> (Outcome, SpfResult) {
     let record = format!("shop.example TXT v=spf1 {terms}");
     Comparison::new(&[&record]).await.spf(SENDER).await
 }
 
-/// Returns both dispositions for a forged message from a domain with these DMARC tags.
+/// Returns the dispositions from this crate and from `mail-auth` for a forged message from a domain
+/// with these DMARC tags.
 async fn dmarc(tags: &str) -> (Policy, LibraryPolicy) {
     let record = format!("_dmarc.shop.example TXT v=DMARC1; {tags}");
-    Comparison::new(&[&record]).await.forged(SENDER).await
+    Comparison::new(&[&record])
+        .await
+        .forged_mail_dispositions(SENDER)
+        .await
 }
 
-/// The control for the other tests: their differences do not come from the fixture.
+/// This crate and `mail-auth` agree on ordinary records, which shows that the fixture does not
+/// cause the differences in the other tests.
 #[tokio::test]
 async fn both_agree_on_ordinary_records() {
     assert_eq!(
@@ -113,14 +122,14 @@ async fn both_agree_on_ordinary_records() {
     );
 }
 
-/// RFC 7208 section 4.6.4.
+/// `mail-auth` does not enforce the limit of two void lookups (RFC 7208 section 4.6.4).
 #[tokio::test]
 async fn spf_has_no_void_lookup_limit() {
     let results = spf("a:a.example a:b.example a:c.example +all").await;
     assert_eq!(results, (Outcome::PermError, SpfResult::Pass));
 }
 
-/// RFC 7208 section 4.5.
+/// `mail-auth` uses one of several SPF records, where RFC 7208 section 4.5 requires a permerror.
 #[tokio::test]
 async fn spf_uses_one_of_several_records() {
     let zone = [
@@ -131,7 +140,7 @@ async fn spf_uses_one_of_several_records() {
     assert_eq!(results, (Outcome::PermError, SpfResult::Pass));
 }
 
-/// RFC 7208 section 4.6.
+/// `mail-auth` ignores invalid terms, where RFC 7208 section 4.6 requires a permerror.
 #[tokio::test]
 async fn spf_parser_accepts_invalid_terms() {
     for term in [
@@ -173,7 +182,8 @@ async fn spf_macros_split_the_sender_at_the_first_at_sign() {
     assert_ne!(library, SpfResult::Pass);
 }
 
-/// An invalid optional tag takes its default.
+/// `mail-auth` discards the whole record for an invalid optional tag, which should take its default
+/// instead.
 #[tokio::test]
 async fn dmarc_discards_a_record_for_one_invalid_tag() {
     for tag in ["adkim=strict", "aspf=x", "fo=2"] {
@@ -200,28 +210,35 @@ fn dmarc_parser_drops_report_uris_other_than_mailto() {
     assert!(Dmarc::parse(text).unwrap().rua.is_empty());
 }
 
-/// Domains that are still rolling out a policy with `pct` (RFC 7489) would lose mail.
+/// `mail-auth` ignores `pct` (RFC 7489), so domains that are still rolling out a policy would lose
+/// mail.
 #[tokio::test]
 async fn dmarc_ignores_pct() {
     let results = dmarc("p=reject; pct=0").await;
     assert_eq!(results, (Policy::Quarantine, LibraryPolicy::Reject));
 }
 
-/// RFC 9989 section 4.10: all of them must be discarded.
+/// `mail-auth` uses one of several DMARC records, where RFC 9989 section 4.10 requires discarding
+/// all of them.
 #[tokio::test]
 async fn dmarc_uses_one_of_several_records() {
     let zone = [
         "_dmarc.shop.example TXT v=DMARC1; p=reject",
         "_dmarc.shop.example TXT v=DMARC1; p=reject; adkim=s",
     ];
-    let results = Comparison::new(&zone).await.forged(SENDER).await;
+    let results = Comparison::new(&zone)
+        .await
+        .forged_mail_dispositions(SENDER)
+        .await;
     assert_eq!(results, (Policy::None, LibraryPolicy::Reject));
 }
 
 #[tokio::test]
 async fn dmarc_is_bypassed_by_a_second_author() {
     let comparison = Comparison::new(&["_dmarc.shop.example TXT v=DMARC1; p=reject"]).await;
-    let results = comparison.forged("a@shop.example, a@forger.example").await;
+    let results = comparison
+        .forged_mail_dispositions("a@shop.example, a@forger.example")
+        .await;
     assert_eq!(results, (Policy::Reject, LibraryPolicy::None));
 }
 
@@ -231,6 +248,9 @@ async fn dmarc_drops_the_policy_when_an_irrelevant_lookup_fails() {
         "_dmarc.shop.example TXT v=DMARC1; p=reject",
         "_dmarc.example TXT SERVFAIL",
     ];
-    let results = Comparison::new(&zone).await.forged(SENDER).await;
+    let results = Comparison::new(&zone)
+        .await
+        .forged_mail_dispositions(SENDER)
+        .await;
     assert_eq!(results, (Policy::Reject, LibraryPolicy::None));
 }

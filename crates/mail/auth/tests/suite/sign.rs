@@ -7,7 +7,7 @@ use auth::dkim::sign::{BodyHasher, SignedFields, SigningKey, TooManyInstances};
 use aws_lc_rs::digest::{SHA256, digest};
 use proptest::prelude::*;
 
-use crate::support::{ED25519, Fixture, NOW, RSA, outcomes};
+use crate::support::{ED25519, Fixture, NOW, RSA, dkim_outcomes};
 
 /// Selects fields from a header whose continuation lines start with a space.
 fn select_fields(
@@ -40,7 +40,7 @@ fn select(
 }
 
 /// Returns the hash of `body`, fed in chunks of `chunk_size` bytes.
-pub fn relaxed(body: &[u8], chunk_size: usize) -> Vec<u8> {
+pub fn relaxed_body_hash(body: &[u8], chunk_size: usize) -> Vec<u8> {
     let mut hasher = BodyHasher::default();
     body.chunks(chunk_size)
         .for_each(|chunk| hasher.update(chunk));
@@ -66,12 +66,18 @@ async fn signatures_of_both_algorithms_verify_until_a_field_is_added() {
         message.insert_str(0, std::str::from_utf8(&field).unwrap());
     }
     let world = Fixture::new();
-    assert_eq!(outcomes(&world.forwarded(&message).await), [Pass; 2]);
+    assert_eq!(
+        dkim_outcomes(&world.verify_forwarded(&message).await),
+        [Pass; 2]
+    );
     for changed in [
         format!("Subject: x\r\n{message}"),
         message.replace('\x0c', ""),
     ] {
-        assert_eq!(outcomes(&world.forwarded(&changed).await), [Fail; 2]);
+        assert_eq!(
+            dkim_outcomes(&world.verify_forwarded(&changed).await),
+            [Fail; 2]
+        );
     }
 }
 
@@ -94,7 +100,8 @@ fn fields_are_signed_bottom_up_and_oversigned() {
     );
 }
 
-/// Postfix adds both fields if they are missing, and the signature must still verify.
+/// Postfix adds Date and Message-ID if they are missing, and the signature must still verify
+/// afterwards.
 #[test]
 fn missing_date_and_message_id_are_not_oversigned() {
     let count = |text: &str, name: &str| {
@@ -118,7 +125,7 @@ fn fields_rewritten_by_next_hop_are_not_signed() {
 }
 
 #[test]
-fn feedback_fields_and_further_ones_are_signed_once_where_present() {
+fn feedback_and_extra_fields_are_signed_once_if_present() {
     let header = "Subject: s\r\nFeedback-ID: f\r\nCFBL-Address: a\r\nCFBL-Feedback-ID: c\r\n\
          X-Order: 1\r\nX-Theirs: 2\r\n";
     let further = ["x-order", "X-Order", "SUBJECT", "X-Absent", "X-Theirs"].map(Arc::from);
@@ -131,7 +138,8 @@ fn feedback_fields_and_further_ones_are_signed_once_where_present() {
     );
 }
 
-/// A line-based reference implementation of the RFC's rules.
+/// A simple line-based reference implementation of relaxed body canonicalization (RFC 6376 section
+/// 3.4.4).
 fn reference_relaxed(body: &str) -> String {
     let mut lines: Vec<String> = body
         .split("\r\n")
@@ -153,14 +161,14 @@ fn reference_relaxed(body: &str) -> String {
 
 #[test]
 fn body_hash_matches_rfc_example() {
-    // RFC 6376 section 3.4.5.
+    // The example body from RFC 6376 section 3.4.5.
     let body = b" C \r\nD \t E\r\n\r\n\r\n";
-    assert_eq!(relaxed(body, 100), sha256(b" C\r\nD E\r\n"));
-    assert_eq!(relaxed(b"", 1), sha256(b""));
-    assert_eq!(relaxed(b"\r\n \r\n\t\r\n", 1), sha256(b""));
-    assert_eq!(relaxed(b"x\r\n \r\n\t\r\n", 1), sha256(b"x\r\n"));
-    assert_eq!(relaxed(b"no end", 3), sha256(b"no end\r\n"));
-    assert_eq!(relaxed(b"a\rb\r", 1), sha256(b"a\rb\r\r\n"));
+    assert_eq!(relaxed_body_hash(body, 100), sha256(b" C\r\nD E\r\n"));
+    assert_eq!(relaxed_body_hash(b"", 1), sha256(b""));
+    assert_eq!(relaxed_body_hash(b"\r\n \r\n\t\r\n", 1), sha256(b""));
+    assert_eq!(relaxed_body_hash(b"x\r\n \r\n\t\r\n", 1), sha256(b"x\r\n"));
+    assert_eq!(relaxed_body_hash(b"no end", 3), sha256(b"no end\r\n"));
+    assert_eq!(relaxed_body_hash(b"a\rb\r", 1), sha256(b"a\rb\r\r\n"));
 }
 
 proptest! {
@@ -173,6 +181,6 @@ proptest! {
         piece in 1_usize..50_000,
     ) {
         let body = parts.concat();
-        prop_assert_eq!(relaxed(body.as_bytes(), piece), sha256(reference_relaxed(&body).as_bytes()));
+        prop_assert_eq!(relaxed_body_hash(body.as_bytes(), piece), sha256(reference_relaxed(&body).as_bytes()));
     }
 }

@@ -4,11 +4,11 @@ use auth::spf::{self, SpfError};
 use auth::{Outcome, iprev};
 use dns::{AddressAnswer, Answer, Resolver, Scripted};
 
-use crate::support::{OTHER, OWN, ip};
+use crate::support::{LIST_IP, SHOP_IP, ip};
 use test_support::spf_cases::scenarios;
 
 #[tokio::test]
-async fn the_public_suite_passes() {
+async fn rfc7208_test_suite_passes() {
     if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
         assert_eq!(check_suite(&suite).await, 203);
     }
@@ -40,7 +40,8 @@ async fn check_suite(suite: &str) -> usize {
     count
 }
 
-/// The public suite tests most macros only in explanations, which are never looked up here.
+/// Tests macro expansion through `exists`. The public SPF test suite covers most macros only in
+/// explanations, which this crate never looks up.
 #[tokio::test]
 async fn macros_expand_as_in_the_examples_of_the_standard() {
     let v6 = "1.0.b.c.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6";
@@ -48,7 +49,7 @@ async fn macros_expand_as_in_the_examples_of_the_standard() {
         "%{o}.".repeat(500) + "%{l}",
         "email.example.com.".repeat(13),
     );
-    // RFC 7208 section 7.4.
+    // The macro expansion examples of RFC 7208 section 7.4.
     for (client, written, name) in [
         ("192.0.2.3", "%{s}", "strong-bad@email.example.com"),
         (
@@ -114,7 +115,7 @@ async fn result_reports_lookup_count_and_error() {
         let zone = Scripted::new()
             .with_txt("shop.example", &["unrelated", record])
             .with_txt("inner.example", &["v=spf1 -all"]);
-        let spf = spf::check(&Resolver::scripted(zone), ip(OWN), "h", "Shop.example").await;
+        let spf = spf::check(&Resolver::scripted(zone), ip(SHOP_IP), "h", "Shop.example").await;
         assert_eq!(spf.matched.as_deref(), problem.is_none().then_some("~all"));
         assert_eq!((spf.lookups, spf.problem), (lookups, problem));
         assert_eq!(spf.record.as_deref(), Some(record));
@@ -124,19 +125,19 @@ async fn result_reports_lookup_count_and_error() {
 #[tokio::test]
 async fn reverse_name_must_be_forward_confirmed() {
     let zone = Scripted::new()
-        .with_ptr(ip(OWN), &["lame.example", "mx.example"])
+        .with_ptr(ip(SHOP_IP), &["lame.example", "mx.example"])
         .with_ptr(ip("2001:db8::1"), &["mx.example"])
-        .with_ptr(ip(OTHER), &["mx.example"])
+        .with_ptr(ip(LIST_IP), &["mx.example"])
         .with_ptr(ip("192.0.2.2"), &["lame.example", "mx.example"])
-        .with_addresses("mx.example", &[ip(OWN), ip("2001:db8::1")]);
+        .with_addresses("mx.example", &[ip(SHOP_IP), ip("2001:db8::1")]);
     zone.set_addresses("lame.example", AddressAnswer::TempFail("silence".into()));
     zone.set_ptr(ip("192.0.2.3"), Answer::TempFail("silence".into()));
     let resolver = Resolver::scripted(zone);
     for (client, outcome) in [
-        (OWN, Outcome::Pass),
+        (SHOP_IP, Outcome::Pass),
         ("::ffff:192.0.2.1", Outcome::Pass),
         ("2001:db8::1", Outcome::Pass),
-        (OTHER, Outcome::Fail),
+        (LIST_IP, Outcome::Fail),
         ("192.0.2.2", Outcome::TempError),
         ("192.0.2.3", Outcome::TempError),
         ("192.0.2.4", Outcome::PermError),

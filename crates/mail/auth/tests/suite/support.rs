@@ -15,9 +15,9 @@ use mail_auth::dkim::{Canonicalization, DkimSigner};
 use message::Mailbox;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// The authorized address of `shop.example`, and an unrelated one.
-pub const OWN: &str = "192.0.2.1";
-pub const OTHER: &str = "198.51.100.7";
+/// The client IP address that the SPF record of `shop.example` authorizes.
+pub const SHOP_IP: &str = "192.0.2.1";
+pub const LIST_IP: &str = "198.51.100.7";
 /// The verification time, in seconds since the Unix epoch.
 pub const NOW: u64 = 1_800_000_000;
 
@@ -59,24 +59,24 @@ pub fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// How a message is signed.
+/// The parameters with which a test message is DKIM-signed.
 #[derive(Clone, Copy)]
-pub struct Signing<'a> {
+pub struct TestSigner<'a> {
     pub domain: &'a str,
-    /// `rsa` or `ed`.
+    /// The DKIM selector, which also chooses the key: `rsa` or `ed`.
     pub selector: &'a str,
     pub form: Canonicalization,
     pub with_length: bool,
 }
 
-pub const SHOP: Signing<'_> = Signing {
+pub const SHOP_SIGNER: TestSigner<'_> = TestSigner {
     domain: "shop.example",
     selector: "ed",
     form: Canonicalization::Relaxed,
     with_length: false,
 };
 
-impl Signing<'_> {
+impl TestSigner<'_> {
     /// Returns only the DKIM-Signature field for `message`.
     pub fn field(self, message: &str) -> String {
         match self.selector {
@@ -114,46 +114,51 @@ impl Fixture {
             .with_txt("mx.shop.example", &["v=spf1 a -all"])
             .with_txt("_dmarc.shop.example", &["v=DMARC1; p=reject"])
             .with_txt("list.example", &["v=spf1 ip4:198.51.100.7 -all"])
-            .with_addresses("mx.shop.example", &[ip(OWN)])
-            .with_ptr(ip(OWN), &["mx.shop.example"]);
+            .with_addresses("mx.shop.example", &[ip(SHOP_IP)])
+            .with_ptr(ip(SHOP_IP), &["mx.shop.example"]);
         let zone = Arc::new(zone);
         let verifier = Verifier::new(Resolver::scripted(zone.clone()));
         let world = Fixture { zone, verifier };
         for domain in ["shop.example", "mail.shop.example", "list.example"] {
-            world.publish(&format!("rsa._domainkey.{domain}"), &[&rsa_record()]);
-            world.publish(&format!("ed._domainkey.{domain}"), &[&ed25519_record()]);
+            world.publish_txt(&format!("rsa._domainkey.{domain}"), &[&rsa_record()]);
+            world.publish_txt(&format!("ed._domainkey.{domain}"), &[&ed25519_record()]);
         }
         world
     }
 
-    pub fn publish(&self, name: &str, records: &[&str]) {
+    pub fn publish_txt(&self, name: &str, records: &[&str]) {
         let records = records.iter().map(|text| text.as_bytes().to_vec());
         self.zone.set_txt(name, Answer::Found(records.collect()));
     }
 
-    pub fn fail(&self, name: &str) {
+    pub fn fail_txt_lookup(&self, name: &str) {
         let reason = "192.0.2.53 answers SERVFAIL".into();
         self.zone.set_txt(name, Answer::TempFail(reason));
     }
 
-    /// An empty sender is the null sender.
-    pub async fn receive(&self, client: &str, sender: &str, message: &str) -> Results {
+    /// Verifies `message` as received from the IP address `client`. An empty `sender` is the null
+    /// sender.
+    pub async fn verify(&self, client: &str, sender: &str, message: &str) -> Results {
         let sender = (!sender.is_empty()).then(|| Mailbox::parse(sender, true).unwrap());
         let begun = self
             .verifier
             .begin(ip(client), "mx.shop.example", sender.as_ref());
-        feed(begun, message.as_bytes(), usize::MAX).await
+        verify_in_chunks(begun, message.as_bytes(), usize::MAX).await
     }
 
     /// Verifies `message` as forwarded by a mailing list: SPF passes, but is not aligned with the
     /// author.
-    pub async fn forwarded(&self, message: &str) -> Results {
-        self.receive(OTHER, "owner@list.example", message).await
+    pub async fn verify_forwarded(&self, message: &str) -> Results {
+        self.verify(LIST_IP, "owner@list.example", message).await
     }
 }
 
 /// Runs a verification, feeding the body in chunks of `piece` bytes.
-pub async fn feed(mut verification: Verification, message: &[u8], piece: usize) -> Results {
+pub async fn verify_in_chunks(
+    mut verification: Verification,
+    message: &[u8],
+    piece: usize,
+) -> Results {
     let end = message.windows(4).position(|four| four == b"\r\n\r\n");
     let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
     verification.header(header, NOW);
@@ -163,6 +168,6 @@ pub async fn feed(mut verification: Verification, message: &[u8], piece: usize) 
     verification.finish().await
 }
 
-pub fn outcomes(results: &Results) -> Vec<Outcome> {
+pub fn dkim_outcomes(results: &Results) -> Vec<Outcome> {
     results.dkim.iter().map(|dkim| dkim.outcome).collect()
 }

@@ -20,21 +20,21 @@ use mail_auth::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{Fixture, OWN};
+use crate::support::{Fixture, SHOP_IP};
 
 type Verdict = (Outcome, Policy);
 
 const PASSED: Verdict = (Pass, Policy::None);
 const REFUSED: Verdict = (Fail, Policy::Reject);
-const SUSPECT: Verdict = (Fail, Policy::Quarantine);
-const TOLERATED: Verdict = (Fail, Policy::None);
+const QUARANTINED: Verdict = (Fail, Policy::Quarantine);
+const FAILED_NO_ACTION: Verdict = (Fail, Policy::None);
 const UNDECIDED: Verdict = (TempError, Policy::None);
 const FORGER: &str = "forger.test";
 
 fn with_records(records: &[(&str, &str)]) -> Fixture {
     let world = Fixture::new();
     for (domain, tags) in records {
-        world.publish(&format!("_dmarc.{domain}"), &[&format!("v=DMARC1; {tags}")]);
+        world.publish_txt(&format!("_dmarc.{domain}"), &[&format!("v=DMARC1; {tags}")]);
     }
     world
 }
@@ -45,30 +45,31 @@ fn message(author: &str) -> String {
 
 /// Returns the DMARC verdict for mail from `author` that passes SPF for `sender`.
 async fn verdict(world: &Fixture, author: &str, sender: &str) -> Verdict {
-    world.publish(sender, &["v=spf1 +all"]);
+    world.publish_txt(sender, &["v=spf1 +all"]);
     let (sender, message) = (format!("a@{sender}"), message(author));
-    let results = world.receive(OWN, &sender, &message).await;
+    let results = world.verify(SHOP_IP, &sender, &message).await;
     (results.dmarc().outcome, results.disposition())
 }
 
 #[tokio::test]
 async fn tags_choose_the_policy() {
     for (tags, author, expected) in [
-        ("p=reject; t=y", "bank.test", SUSPECT),
+        ("p=reject; t=y", "bank.test", QUARANTINED),
         ("p=reject; t=n", "bank.test", REFUSED),
-        ("p=quarantine; T=Y", "bank.test", TOLERATED),
-        ("p=reject; t=y; pct=0", "bank.test", SUSPECT),
-        ("p=none; np=reject", "bank.test", TOLERATED),
+        ("p=quarantine; T=Y", "bank.test", FAILED_NO_ACTION),
+        ("p=reject; t=y; pct=0", "bank.test", QUARANTINED),
+        ("p=none; np=reject", "bank.test", FAILED_NO_ACTION),
         ("p=none; np=reject", "ghost.bank.test", REFUSED),
-        ("p=none; np=reject; t=y", "ghost.bank.test", SUSPECT),
-        ("p=none; np=reject", "real.bank.test", TOLERATED),
+        ("p=none; np=reject; t=y", "ghost.bank.test", QUARANTINED),
+        ("p=none; np=reject", "real.bank.test", FAILED_NO_ACTION),
         ("p=none; sp=reject", "ghost.bank.test", REFUSED),
-        // It is unknown whether this name exists.
-        ("p=quarantine; np=reject", "down.bank.test", SUSPECT),
-        ("p=reject; np=quarantine", "down.bank.test", SUSPECT),
+        // Lookups of `down.bank.test` fail, so its existence is unknown and the less strict policy
+        // applies.
+        ("p=quarantine; np=reject", "down.bank.test", QUARANTINED),
+        ("p=reject; np=quarantine", "down.bank.test", QUARANTINED),
     ] {
         let world = with_records(&[("bank.test", tags)]);
-        world.publish("real.bank.test", &["no address, but it exists"]);
+        world.publish_txt("real.bank.test", &["no address, but it exists"]);
         world.zone.set_failing("down.bank.test", true);
         assert_eq!(
             verdict(&world, author, FORGER).await,
@@ -90,10 +91,10 @@ async fn records_mark_the_boundaries_of_organizations() {
         ("bank.co.test", "out.bank.co.test", PASSED),
         ("bank.co.test", "other.co.test", REFUSED),
         ("bank.co.test", "lab.bank.co.test", REFUSED),
-        ("a.lab.bank.co.test", "bank.co.test", TOLERATED),
+        ("a.lab.bank.co.test", "bank.co.test", FAILED_NO_ACTION),
         ("a.new.co.test", "b.new.co.test", PASSED),
-        ("a.new.co.test", "other.co.test", SUSPECT),
-        ("co.test", "bank.co.test", SUSPECT),
+        ("a.new.co.test", "other.co.test", QUARANTINED),
+        ("co.test", "bank.co.test", QUARANTINED),
         ("a.mail.club.test", "b.mail.club.test", PASSED),
         ("a.mail.club.test", "club.test", REFUSED),
     ] {
@@ -119,7 +120,7 @@ async fn failed_lookup_matters_only_if_result_depends_on_it() {
         ("bank.test", "own.bank.test", "out.bank.test", UNDECIDED),
     ] {
         let world = with_records(&[("bank.test", "p=reject"), ("own.bank.test", "p=reject")]);
-        world.fail(&format!("_dmarc.{failing}"));
+        world.fail_txt_lookup(&format!("_dmarc.{failing}"));
         let found = verdict(&world, author, sender).await;
         assert_eq!(found, expected, "{failing} {author} {sender}");
     }
@@ -141,17 +142,17 @@ async fn a_long_name_costs_eight_queries_and_keeps_its_policy() {
             ),
             "{found:?}"
         );
-        assert_eq!(world.zone.questions(), 8);
+        assert_eq!(world.zone.query_count(), 8);
     }
 }
 
 /// A cache for mail-auth that has an answer for every name, so that it sends no query.
-struct Answers<V> {
+struct StaticCache<V> {
     by_name: HashMap<Box<str>, V>,
     otherwise: V,
 }
 
-impl<V: Clone> ResolverCache<Box<str>, V> for Answers<V> {
+impl<V: Clone> ResolverCache<Box<str>, V> for StaticCache<V> {
     fn get<Q>(&self, name: &Q) -> Option<V>
     where
         Box<str>: Borrow<Q>,
@@ -171,7 +172,8 @@ impl<V: Clone> ResolverCache<Box<str>, V> for Answers<V> {
     fn insert(&self, _: Box<str>, _: V, _: Instant) {}
 }
 
-/// All names exist here, because mail-auth's cache cannot say that one does not.
+/// Compares DMARC results with those of mail-auth on random DNS trees. Every name exists, because
+/// mail-auth's cache cannot represent a nonexistent name.
 #[tokio::test]
 async fn random_trees_give_the_results_of_mail_auth() {
     const DOMAINS: [&str; 9] = [
@@ -194,7 +196,7 @@ async fn random_trees_give_the_results_of_mail_auth() {
     server.connections[0].port = socket.local_addr().unwrap().port();
     let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
     let other = MessageAuthenticator::new(config, ResolverOpts::default()).unwrap();
-    let addresses = Answers {
+    let addresses = StaticCache {
         by_name: HashMap::new(),
         otherwise: RecordSet {
             rrset: Arc::<[Ipv4Addr]>::from([Ipv4Addr::new(192, 0, 2, 1)]),
@@ -205,13 +207,13 @@ async fn random_trees_give_the_results_of_mail_auth() {
     let mut seen = std::collections::HashSet::new();
     for _ in 0..100 {
         let world = Fixture::new();
-        let mut texts = Answers {
+        let mut texts = StaticCache {
             by_name: HashMap::new(),
             otherwise: Txt::Error(mail_auth::Error::Dns(DnsError::InvalidRecordType)),
         };
         let mut zone = Vec::new();
         for domain in DOMAINS {
-            world.publish(domain, &["v=spf1 +all"]);
+            world.publish_txt(domain, &["v=spf1 +all"]);
             if random.random_range(0..3) != 0 {
                 continue;
             }
@@ -224,7 +226,7 @@ async fn random_trees_give_the_results_of_mail_auth() {
                 pick(&mut random, &["", "", "; t=y", "; aspf=s"]),
             ]
             .concat();
-            world.publish(&format!("_dmarc.{domain}"), &[&text]);
+            world.publish_txt(&format!("_dmarc.{domain}"), &[&text]);
             let parsed = mail_auth::dmarc::Dmarc::parse(text.as_bytes()).unwrap();
             let name = format!("_dmarc.{domain}.").into_boxed_str();
             texts.by_name.insert(name, Txt::Dmarc(Arc::new(parsed)));
@@ -245,8 +247,8 @@ async fn random_trees_give_the_results_of_mail_auth() {
                 (DmarcResult::Pass, _) => PASSED,
                 (DmarcResult::None, _) => (Outcome::None, Policy::None),
                 (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Reject) => REFUSED,
-                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Quarantine) => SUSPECT,
-                (DmarcResult::Fail(_), _) => TOLERATED,
+                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Quarantine) => QUARANTINED,
+                (DmarcResult::Fail(_), _) => FAILED_NO_ACTION,
                 unexpected => panic!("{unexpected:?}"),
             };
             let found = verdict(&world, author, sender).await;

@@ -26,12 +26,13 @@ pub enum AuthorError {
     /// There is no From field.
     #[error("the message has no From field; write one with an address of the account")]
     Missing,
-    /// The named field has no address, an invalid one, or one that readers may read differently.
+    /// The named field has no address, an invalid address, or an address that mail clients may
+    /// parse differently.
     #[error(
         "the {0} field has no valid address or is ambiguous; write it as \"Name\" <user@domain>, with the name in quotes"
     )]
     Malformed(&'static str),
-    /// More than [`AUTHORS_MAX`].
+    /// The From and Sender fields have more than [`AUTHORS_MAX`] addresses.
     #[error("the From and Sender fields name more than {AUTHORS_MAX} addresses")]
     TooMany,
 }
@@ -50,7 +51,8 @@ impl Authors {
             if name.eq_ignore_ascii_case(b"from") {
                 authors.add("From", &value())?;
             } else if name.eq_ignore_ascii_case(b"sender") && field.contains(&b'@') {
-                // `Sender: www-data` is common, and names nobody.
+                // A Sender field without `@`, such as the common `Sender: www-data`, has no address
+                // and is ignored.
                 authors.add("Sender", &value())?;
             }
         }
@@ -69,7 +71,8 @@ impl Authors {
         let malformed = AuthorError::Malformed(field);
         for text in address_texts(value).ok_or(malformed)? {
             let address = Mailbox::parse(text, true).map_err(|_| malformed)?;
-            // Some readers decode or unquote the local part, and show the address in it.
+            // Reject a local part with `@` or an encoded word. Some mail clients unquote or decode
+            // it and display the address inside.
             if address.local().contains('@') || has_encoded_word(address.local()) {
                 return Err(malformed);
             }
@@ -113,7 +116,7 @@ struct Lexer<'a> {
     /// Whether to look for comments. Cleared after an unclosed one, to avoid quadratic time.
     comments: bool,
     quotes: bool,
-    /// An `@` was in quotes or in a comment.
+    /// Whether an `@` was seen inside a quoted string or a comment.
     has_hidden_at: bool,
     /// Whether the value has a delimiter that other parsers may pair differently.
     has_stray_delimiter: bool,
@@ -136,8 +139,9 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The length of the comment or quoted string at the start of `text`, if it is closed.
-    fn enclosed(&mut self, text: &str, opens: char, closes: char) -> Option<usize> {
+    /// Returns the length in bytes of the comment or quoted string at the start of `text`, or
+    /// `None` if there is none or it is unclosed.
+    fn enclosed_len(&mut self, text: &str, opens: char, closes: char) -> Option<usize> {
         let searches = if opens == '(' {
             &mut self.comments
         } else {
@@ -159,7 +163,7 @@ impl<'a> Iterator for Lexer<'a> {
     fn next(&mut self) -> Option<Token<'a>> {
         const SPECIALS: [char; 5] = ['<', '>', ',', ';', ':'];
         let mut text = self.rest.trim_ascii_start();
-        while let Some(end) = self.enclosed(text, '(', ')') {
+        while let Some(end) = self.enclosed_len(text, '(', ')') {
             text = text[end..].trim_ascii_start();
         }
         let first = text.chars().next()?;
@@ -170,10 +174,10 @@ impl<'a> Iterator for Lexer<'a> {
         let (mut end, mut has_at) = (0, false);
         while let Some(next) = text[end..].chars().next() {
             let ends_word = next.is_ascii_whitespace() || SPECIALS.contains(&next);
-            if ends_word || self.enclosed(&text[end..], '(', ')').is_some() {
+            if ends_word || self.enclosed_len(&text[end..], '(', ')').is_some() {
                 break;
             }
-            if let Some(length) = self.enclosed(&text[end..], '"', '"') {
+            if let Some(length) = self.enclosed_len(&text[end..], '"', '"') {
                 end += length;
                 continue;
             }
@@ -191,10 +195,11 @@ impl<'a> Iterator for Lexer<'a> {
     }
 }
 
-/// The text of each address in an address list; `None` if it has none or is ambiguous.
+/// Returns the text of each address in an address list, or `None` if the list has no address or is
+/// ambiguous.
 ///
-/// A name may be unquoted, even with commas, as in `Shop, Inc. <a@shop.example>`. An unquoted name
-/// that is an address counts as one.
+/// A display name may be unquoted, even with commas, as in `Shop, Inc. <a@shop.example>`. An
+/// unquoted display name that is itself an address counts as an address.
 fn address_texts(value: &str) -> Option<Vec<&str>> {
     use Token::{Address, Special, Word};
 
@@ -223,7 +228,8 @@ fn address_texts(value: &str) -> Option<Vec<&str>> {
                 found.push(*address);
                 name_is_open = false;
             }
-            // The part of a name before a comma. Strict readers take it for an address.
+            // These words are the part of a display name before an unquoted comma. Strict parsers
+            // treat them as an address, so they must not look like one.
             words => {
                 let is_plain = |word: &Token<'_>| match word {
                     Word(word) => !word.contains('@') && !has_encoded_word(word),
@@ -243,8 +249,9 @@ fn address_texts(value: &str) -> Option<Vec<&str>> {
 mod tests {
     use super::*;
 
-    /// The addresses that a header claims, in which `|` stands for CRLF.
-    fn claimed(header: &str) -> Result<String, AuthorError> {
+    /// Returns the From and Sender addresses of `header`, separated by spaces. In `header`, `|`
+    /// stands for CRLF.
+    fn parse_authors(header: &str) -> Result<String, AuthorError> {
         let authors = Authors::from_header(header.replace('|', "\r\n").as_bytes())?;
         let all: Vec<String> = authors.all().map(String::from).collect();
         Ok(all.join(" "))
@@ -269,13 +276,13 @@ mod tests {
             "Shop <a@shop.example",
             "\"a\"@shop.example|Sender: www-data",
         ] {
-            let found = claimed(&format!("From: {value}|To: b@else.example|"));
+            let found = parse_authors(&format!("From: {value}|To: b@else.example|"));
             assert_eq!(found.as_deref(), Ok("a@shop.example"), "{value}");
         }
     }
 
     #[test]
-    fn every_address_that_a_reader_may_show_is_claimed() {
+    fn every_displayable_address_is_returned() {
         for header in [
             "From: ceo@b.example <a@a.example>|",
             "From: ceo@b.example, a@a.example|",
@@ -283,7 +290,7 @@ mod tests {
             "Subject: x\rFrom: ceo@b.example|From: a@a.example|",
             "Sender: a@a.example|From: ceo@b.example|",
         ] {
-            let found = claimed(header);
+            let found = parse_authors(header);
             assert_eq!(
                 found.as_deref(),
                 Ok("ceo@b.example a@a.example"),
@@ -322,19 +329,22 @@ mod tests {
             "=?utf-8?q?ceo=40b.example?=, <a@a.example>",
             "=?utf-8?q?ceo=40b.example=00?=@a.example",
         ] {
-            let found = claimed(&format!("From: {value}|"));
+            let found = parse_authors(&format!("From: {value}|"));
             assert_eq!(found, Err(AuthorError::Malformed("From")), "{value}");
         }
-        assert_eq!(claimed("Sender: a@a.example|"), Err(AuthorError::Missing));
+        assert_eq!(
+            parse_authors("Sender: a@a.example|"),
+            Err(AuthorError::Missing)
+        );
     }
 
     #[test]
     fn a_long_list_is_kept_in_bounded_memory() {
         let same = format!("From: {}|", "s@a,".repeat(60_000));
-        assert_eq!(claimed(&same).as_deref(), Ok("s@a"));
+        assert_eq!(parse_authors(&same).as_deref(), Ok("s@a"));
         let list = |count| (0..count).map(|n| format!("s{n}@a,")).collect::<String>();
-        assert!(claimed(&format!("From: {}|", list(AUTHORS_MAX))).is_ok());
-        let long = claimed(&format!("From: {}|", list(AUTHORS_MAX + 1)));
+        assert!(parse_authors(&format!("From: {}|", list(AUTHORS_MAX))).is_ok());
+        let long = parse_authors(&format!("From: {}|", list(AUTHORS_MAX + 1)));
         assert_eq!(long, Err(AuthorError::TooMany));
     }
 }

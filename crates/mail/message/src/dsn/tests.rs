@@ -112,7 +112,7 @@ fn bounce_is_seven_bit_with_text_and_status_parts() {
 }
 
 /// Parses a DSN with an independent parser and returns each part's type and decoded text.
-fn read(composed: &ComposedDsn) -> Vec<(String, String)> {
+fn parse_parts(composed: &ComposedDsn) -> Vec<(String, String)> {
     let message = MessageParser::default().parse(&composed.bytes).unwrap();
     let parts = message.parts[1..].iter().map(|part| {
         let kind = part.content_type().unwrap();
@@ -140,7 +140,7 @@ fn dsn_is_seven_bit_with_short_lines_for_any_input() {
     let lines = composed.bytes.split(|b| *b == b'\n');
     assert!(lines.map(<[u8]>::len).max().unwrap() <= 100);
 
-    let parts = read(&composed);
+    let parts = parse_parts(&composed);
     let kinds: Vec<&str> = parts.iter().map(|(kind, _)| kind.as_str()).collect();
     assert_eq!(
         kinds,
@@ -271,7 +271,7 @@ fn delay_dsn_has_retry_deadline_and_class_four() {
 }
 
 #[test]
-fn a_long_header_block_is_cut_at_a_line() {
+fn long_header_block_is_truncated_at_line_boundary() {
     let recipients = [recipient("a@example.net")];
     let header = "X-Long: 0123456789\r\n".repeat(5000);
     let composed = report(&recipients, header.as_bytes()).compose();
@@ -281,7 +281,7 @@ fn a_long_header_block_is_cut_at_a_line() {
 }
 
 #[test]
-fn a_quoted_reply_cannot_reorder_the_text() {
+fn bidi_characters_in_remote_reply_are_replaced() {
     let recipients = [ReportedRecipient {
         reply: Some((550, "no\u{202e}such\u{2028}user")),
         ..recipient("a@example.net")
@@ -293,7 +293,7 @@ fn a_quoted_reply_cannot_reorder_the_text() {
 }
 
 #[test]
-fn an_address_is_escaped_for_readers_and_stays_exact_for_programs() {
+fn address_is_escaped_in_text_part_and_exact_in_status_part() {
     let recipients = [recipient("a\u{202e}b@example.net")];
     let bytes = report(&recipients, b"").compose().bytes;
     let message = MessageParser::default().parse(&bytes).unwrap();

@@ -48,7 +48,7 @@ pub(crate) enum Encoder {
     },
     /// Replaces NUL and 8-bit bytes with `?`. For preambles and epilogues, which have no encoding
     /// and are rarely displayed.
-    Masked {
+    AsciiMask {
         column: usize,
     },
 }
@@ -80,7 +80,7 @@ impl Encoder {
     }
 
     pub(crate) fn masked() -> Encoder {
-        Encoder::Masked { column: 0 }
+        Encoder::AsciiMask { column: 0 }
     }
 
     pub(crate) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {
@@ -89,7 +89,7 @@ impl Encoder {
                 let mut rest = text;
                 while let Some((byte, after)) = rest.split_first() {
                     let run = if pending.is_none() {
-                        plain_run(rest, COLUMNS - 1 - *column)
+                        literal_prefix_len(rest, COLUMNS - 1 - *column)
                     } else {
                         0
                     };
@@ -137,10 +137,11 @@ impl Encoder {
                     out.push(*byte);
                 }
             }
-            Encoder::Masked { column } => {
+            Encoder::AsciiMask { column } => {
                 for byte in text {
                     if *column == crate::mime::LINE_BYTES_MAX && *byte != b'\r' {
-                        // The space keeps the rest from looking like a delimiter.
+                        // Break the overlong line. The leading space keeps the remainder from
+                        // looking like a MIME boundary.
                         out.extend_from_slice(b"\r\n ");
                         *column = 1;
                     }
@@ -157,7 +158,7 @@ impl Encoder {
             Encoder::QuotedPrintable {
                 mut column,
                 pending: Some(byte),
-            } => escaped(byte, &mut column, out),
+            } => write_escaped_with_break(byte, &mut column, out),
             Encoder::Base64 { mut line, mut any } if !line.is_empty() => {
                 base64_line(&mut line, &mut any, out);
             }
@@ -180,7 +181,7 @@ fn base64_line(line: &mut Vec<u8>, any: &mut bool, out: &mut Vec<u8>) {
 
 /// Returns the length of the prefix that needs no escaping and fits in `room`, excluding trailing
 /// whitespace.
-fn plain_run(text: &[u8], room: usize) -> usize {
+fn literal_prefix_len(text: &[u8], room: usize) -> usize {
     let near = &text[..text.len().min(room)];
     let end = near
         .iter()
@@ -195,27 +196,28 @@ fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut
             *column = 0;
             return;
         }
-        // Some hops strip trailing whitespace.
+        // Write a space or tab literally only if no line ending follows, because some servers strip
+        // trailing whitespace.
         Some(space @ (b' ' | b'\t')) if byte != b'\r' => {
             soft_break(1, column, out);
             out.push(space);
         }
-        Some(other) => escaped(other, column, out),
+        Some(other) => write_escaped_with_break(other, column, out),
         None => {}
     }
     match byte {
         b' ' | b'\t' | b'\r' => *pending = Some(byte),
         // The hyphen would start the next line, where it could form a boundary.
-        b'-' if *column == COLUMNS - 1 => escaped(byte, column, out),
+        b'-' if *column == COLUMNS - 1 => write_escaped_with_break(byte, column, out),
         b'!'..=b'~' if byte != b'=' => {
             soft_break(1, column, out);
             out.push(byte);
         }
-        _ => escaped(byte, column, out),
+        _ => write_escaped_with_break(byte, column, out),
     }
 }
 
-fn escaped(byte: u8, column: &mut usize, out: &mut Vec<u8>) {
+fn write_escaped_with_break(byte: u8, column: &mut usize, out: &mut Vec<u8>) {
     soft_break(3, column, out);
     escape(byte, out);
 }
@@ -320,10 +322,10 @@ mod tests {
                 .all(|line| line.len() <= crate::mime::LINE_BYTES_MAX)
         );
 
-        let mend = Encoder::repaired_base64;
+        let repair_base64 = Encoder::repaired_base64;
         let right = format!("{}\r\nQUJD\r\n", "QUJD".repeat(19));
-        assert_eq!(encoded(mend(), right.as_bytes(), 5), right);
-        let text = encoded(mend(), "QU\u{fc}JD".repeat(1000).as_bytes(), 77);
+        assert_eq!(encoded(repair_base64(), right.as_bytes(), 5), right);
+        let text = encoded(repair_base64(), "QU\u{fc}JD".repeat(1000).as_bytes(), 77);
         assert_eq!(text.replace("\r\n", ""), "QUJD".repeat(1000));
         assert!(text.split("\r\n").all(|line| line.len() <= COLUMNS));
     }

@@ -9,7 +9,7 @@ use crate::mime::field::parameters::{self, Parameter};
 /// Fields with a signature over the body (RFC 6376, RFC 8617).
 const SIGNATURES: [&[u8]; 3] = [b"DKIM-Signature", b"ARC-Message-Signature", b"ARC-Seal"];
 
-/// Media types of signed or encrypted content, or the end of their names.
+/// Media types, or their suffixes, that indicate signed or encrypted content.
 const PROTECTED_TYPES: [&[u8]; 5] = [
     b"multipart/signed",
     b"multipart/encrypted",
@@ -18,7 +18,7 @@ const PROTECTED_TYPES: [&[u8]; 5] = [
     b"pgp-signature",
 ];
 
-/// Aliases of US-ASCII. The second is what the C library reports in the default locale.
+/// Aliases of US-ASCII. The C library reports `ansi_x3.4-1968` in the default locale.
 const ASCII: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "646"];
 
 /// The context in which a header block appears.
@@ -30,10 +30,11 @@ pub(crate) enum HeaderContext {
     Part,
     /// The header of a digest part, whose default type is a message (RFC 2046 section 5.1.5).
     Digest,
-    /// The block belongs to a signed or encrypted part (RFC 1847).
-    Sealed,
-    /// The block belongs to a message whose parts cannot be told apart.
-    Flat,
+    /// The header of a signed or encrypted part (RFC 1847).
+    Protected,
+    /// The header of a message whose MIME structure cannot be parsed, so that the body is treated
+    /// as one unit.
+    Unstructured,
 }
 
 /// The type of an entity's body.
@@ -43,26 +44,26 @@ pub(crate) enum BodyKind {
     Multipart {
         boundary: Vec<u8>,
         is_digest: bool,
-        /// How many of the first parts are signed or encrypted.
-        sealed_parts: u32,
+        /// Number of leading parts that are signed or encrypted.
+        protected_parts: u32,
     },
-    /// A multipart without a boundary, in which no reader finds parts.
+    /// A multipart without a boundary, in which no mail client can find parts.
     NoParts,
     /// A structure that some mail clients may parse, but this crate cannot.
     Opaque,
     /// The body is signed or encrypted, but the header is not.
-    SealedBody,
+    ProtectedBody,
     /// A message (message/rfc822, message/global).
     Message,
-    /// Text.
+    /// A text body, with whether its charset is declared.
     Text(Charset),
     /// Machine-readable report fields. Programs read them without decoding, so they must stay as
     /// legible as possible.
     Fields,
-    /// Anything else.
+    /// Any other media type, such as an image or attachment.
     Other,
     /// Signed or encrypted. Header and body are both copied byte for byte.
-    Sealed,
+    Protected,
 }
 
 /// Whether a text part declares its charset.
@@ -83,7 +84,7 @@ pub(crate) enum Encoding {
     None,
     QuotedPrintable,
     Base64,
-    /// Only the file name in its first line can have 8-bit bytes.
+    /// A uuencoded body. Only the file name in its first line can have 8-bit bytes.
     Uuencode,
 }
 
@@ -96,28 +97,28 @@ pub(crate) struct Entity {
 }
 
 impl Entity {
-    /// Whether both header and body pass unchanged.
+    /// Returns whether both the header and the body are copied without conversion.
     pub(crate) fn is_copied(&self, forces_ascii: bool) -> bool {
-        self.kind == BodyKind::Sealed || self.kind == BodyKind::Opaque && !forces_ascii
+        self.kind == BodyKind::Protected || self.kind == BodyKind::Opaque && !forces_ascii
     }
 
     /// Classifies a header block. Returns `None` if it is ambiguous or has too many parameters.
-    pub(crate) fn read(block: &[u8], place: HeaderContext) -> Option<Entity> {
-        let is_message = matches!(place, HeaderContext::Message | HeaderContext::Flat);
+    pub(crate) fn from_header(block: &[u8], place: HeaderContext) -> Option<Entity> {
+        let is_message = matches!(place, HeaderContext::Message | HeaderContext::Unstructured);
         let of = |kind, encoding| Entity {
             kind,
             encoding,
             is_message,
         };
-        if place == HeaderContext::Sealed || is_message && is_signed(block) {
-            return Some(of(BodyKind::Sealed, Encoding::None));
+        if place == HeaderContext::Protected || is_message && is_signed(block) {
+            return Some(of(BodyKind::Protected, Encoding::None));
         }
-        if place == HeaderContext::Flat {
-            let mut search = SealSearch::default();
+        if place == HeaderContext::Unstructured {
+            let mut search = ProtectedContentSearch::default();
             let types = fields(block).filter(|field| field.is(b"Content-Type"));
             types.for_each(|field| search.push(field.value));
             let kind = if search.found {
-                BodyKind::SealedBody
+                BodyKind::ProtectedBody
             } else {
                 BodyKind::Opaque
             };
@@ -130,7 +131,7 @@ impl Entity {
             let same = |other: Field<'_>| other.value.trim_ascii() == first;
             all.all(same).then_some(first)
         };
-        let (media_type, parameters) = parameters::read(one(b"Content-Type")?)?;
+        let (media_type, parameters) = parameters::parse(one(b"Content-Type")?)?;
         let encoding = one(b"Content-Transfer-Encoding")?;
         let encoding = encoding.to_ascii_lowercase();
         let mut words = encoding.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
@@ -143,18 +144,19 @@ impl Entity {
         };
         let is_multipart = media_type.starts_with("multipart/");
         let kind = match media_type.split_once('/') {
-            // `(a comment) multipart/mixed`, `multipart-mixed`: some readers find parts in it.
+            // A malformed media type with a boundary, such as `(a comment) multipart/mixed` or
+            // `multipart-mixed`. Some mail clients still find parts in it.
             _ if !is_multipart && !media_type.starts_with("text/") && has_boundary(&parameters) => {
                 BodyKind::Opaque
             }
             _ if media_type.is_empty() && place == HeaderContext::Digest => BodyKind::Message,
             None => BodyKind::Text(Charset::Missing),
-            Some(("multipart", subtype)) => multipart(subtype, &parameters),
+            Some(("multipart", subtype)) => classify_multipart(subtype, &parameters),
             Some(("message", "rfc822" | "global" | "news")) => BodyKind::Message,
             // A message fragment, or a reference to an external body.
             Some(("message", "partial" | "external-body")) => BodyKind::Opaque,
             Some(("message", _)) => BodyKind::Fields,
-            Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::SealedBody,
+            Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::ProtectedBody,
             Some(("text", subtype)) => BodyKind::Text(charset(subtype, &parameters)),
             Some(_) => BodyKind::Other,
         };
@@ -176,14 +178,15 @@ pub fn is_signed(block: &[u8]) -> bool {
 
 /// Looks for any sign of signed or encrypted content in text whose structure is unknown.
 #[derive(Debug, Default)]
-pub(crate) struct SealSearch {
-    /// The end of the text so far, because a name may continue in the next piece.
+pub(crate) struct ProtectedContentSearch {
+    /// The last bytes of the text so far, in lower case, kept because a searched name may continue
+    /// in the next chunk.
     tail: Vec<u8>,
     pub(crate) found: bool,
 }
 
-impl SealSearch {
-    /// More than the longest name that is searched for.
+impl ProtectedContentSearch {
+    /// Number of bytes kept between chunks. Must exceed the length of the longest searched name.
     const TAIL_BYTES: usize = 32;
 
     pub(crate) fn push(&mut self, text: &[u8]) {
@@ -196,23 +199,24 @@ impl SealSearch {
     }
 }
 
-/// Also in the forms of RFC 2231, such as `boundary*0`.
+/// Returns whether there is a `boundary` parameter, including RFC 2231 forms such as `boundary*0`.
 fn has_boundary(parameters: &[Parameter]) -> bool {
     parameters
         .iter()
         .any(|one| one.name.split('*').next() == Some("boundary"))
 }
 
-fn multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
+fn classify_multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
     let mut all = parameters.iter().filter(|one| one.name == "boundary");
     let boundary = all.next();
     let boundary = boundary.map_or(&b""[..], |one| one.value.trim_ascii_end());
-    // Of several, some readers take the first and some the last.
+    // Conflicting `boundary` parameters are unusable, because some mail clients take the first and
+    // others the last.
     let is_usable = (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len())
         && boundary.is_ascii()
         && all.all(|other| other.value.trim_ascii_end() == boundary);
     // RFC 1847: a signature covers the first part only.
-    let sealed_parts = match subtype {
+    let protected_parts = match subtype {
         "signed" => 1,
         "encrypted" => u32::MAX,
         _ => 0,
@@ -221,10 +225,10 @@ fn multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
         BodyKind::Multipart {
             boundary: boundary.to_vec(),
             is_digest: subtype == "digest",
-            sealed_parts,
+            protected_parts,
         }
-    } else if sealed_parts > 0 {
-        BodyKind::SealedBody
+    } else if protected_parts > 0 {
+        BodyKind::ProtectedBody
     } else if has_boundary(parameters) {
         BodyKind::Opaque
     } else {
@@ -251,23 +255,23 @@ mod tests {
     use super::*;
 
     fn read(block: &str) -> Option<Entity> {
-        Entity::read(block.as_bytes(), HeaderContext::Message)
+        Entity::from_header(block.as_bytes(), HeaderContext::Message)
     }
 
     #[test]
-    fn a_message_with_a_signature_field_is_sealed() {
+    fn message_with_signature_field_is_protected() {
         for sealed in [
             "DKIM-Signature: v=1; a=rsa-sha256\r\n",
             "From: a@b\r\ndkim-signature : v=1\r\n",
             "ARC-Seal: i=1\r\n",
         ] {
-            assert_eq!(read(sealed).unwrap().kind, BodyKind::Sealed, "{sealed}");
+            assert_eq!(read(sealed).unwrap().kind, BodyKind::Protected, "{sealed}");
         }
         assert!(!is_signed(b"Subject: x\r\n DKIM-Signature: y\r\n"));
     }
 
     #[test]
-    fn texts_are_known_with_their_charset_and_encoding() {
+    fn detects_charset_and_encoding_of_text() {
         for (block, charset, encoding) in [
             ("", Charset::Missing, Encoding::None),
             ("Content-Type: text\r\n", Charset::Missing, Encoding::None),

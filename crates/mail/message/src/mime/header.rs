@@ -2,7 +2,7 @@
 
 use crate::header::fields;
 use crate::mime::field;
-use crate::mime::look::ContentScan;
+use crate::mime::scan::ContentScan;
 use crate::mime::{LINE_BYTES_MAX, NextHopSupport};
 
 /// Changes to apply to a header block when its body is converted.
@@ -13,7 +13,7 @@ pub(crate) struct HeaderChange {
     /// The charset to declare for a text that has none.
     pub(crate) charset: Option<&'static str>,
     /// Add `MIME-Version` if it is missing.
-    pub(crate) version: bool,
+    pub(crate) add_mime_version: bool,
     /// The converted body is 7-bit, so an `8bit` or `binary` label becomes `7bit`.
     pub(crate) is_ascii: bool,
     /// The body becomes plain text. Its former type is kept as `X-Original-Content-Type`.
@@ -25,13 +25,13 @@ pub(crate) struct HeaderChange {
 /// Returns whether a header block or field has long lines or bytes that the next hop does not
 /// accept.
 pub(crate) fn needs_conversion(text: &[u8], support: NextHopSupport) -> bool {
-    let mut look = ContentScan::default();
-    look.push(text);
-    look.long_line() || look.eight_bit() && !(support.utf8_header && is_utf8(text))
+    let mut scan = ContentScan::default();
+    scan.push(text);
+    scan.long_line() || scan.eight_bit() && !(support.utf8_header && is_utf8(text))
 }
 
-/// SMTPUTF8 covers only UTF-8 (RFC 6532). Legacy charsets in a header are decoded unpredictably at
-/// any next hop.
+/// Returns whether `text` is valid UTF-8, the only charset that SMTPUTF8 covers (RFC 6532). Next
+/// hops decode legacy charsets in a header unpredictably.
 fn is_utf8(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok()
 }
@@ -66,7 +66,8 @@ pub(crate) fn rewrite(
                 None if change.is_ascii && announces_eight_bits(one.value) => {
                     encoding_field("7bit", out);
                 }
-                // An encoded word could change which encoding a reader finds here.
+                // Replace 8-bit bytes with `?` instead of encoding them. An encoded word could
+                // change which transfer encoding a mail client sees.
                 None if needs_conversion(one.whole, support) => mask(one.whole, out),
                 None => out.extend_from_slice(one.whole),
             }
@@ -82,11 +83,12 @@ pub(crate) fn rewrite(
         } else if one.name.is_ascii() {
             field::rewrite(one, change.forces_ascii, out);
         } else {
-            // An mbox line, which has no encoding.
+            // A non-ASCII field name means an mbox `From ` line. It cannot be encoded, so replace
+            // its 8-bit bytes with `?`.
             mask(one.whole, out);
         }
     }
-    if change.version && !versioned {
+    if change.add_mime_version && !versioned {
         out.extend_from_slice(b"MIME-Version: 1.0\r\n");
     }
     if let (Some(charset), false) = (change.charset, typed) {
@@ -105,7 +107,7 @@ pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
     let longest = HeaderChange {
         encoding: Some("quoted-printable"),
         charset: Some("windows-1252"),
-        version: true,
+        add_mime_version: true,
         ..HeaderChange::default()
     };
     let content_type = fields(block).find(|field| field.is(b"Content-Type"));

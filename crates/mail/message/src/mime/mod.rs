@@ -8,7 +8,7 @@
 //! Survey     first reading: what each part needs                  ──► Plan
 //! Rewriter   second reading, with the plan: the message as it is sent
 //!
-//! walk.rs    the MIME tree as a stream of events; both readings see the same ones
+//! parser.rs    the MIME tree as a stream of events; both readings see the same ones
 //! entity.rs  what the header block of a part says of it
 //! parts.rs   the parts of a message that is in memory, for inspection
 //! encode.rs  quoted-printable and base64
@@ -25,23 +25,23 @@
 //! Only for a next hop that takes no 8-bit bytes is its body encoded as one text
 //! ([`Analyzer::for_next_hop`]).
 
+mod analyze;
 mod encode;
 mod entity;
 mod field;
 mod header;
-mod look;
+mod parser;
 mod parts;
 mod rewrite;
-mod survey;
-mod walk;
+mod scan;
 
+pub use analyze::{Analyzer, ConversionPlan};
 pub(crate) use encode::quoted_printable;
 pub use entity::is_signed;
 pub use header::has_utf8_header;
-pub use look::ContentScan;
 pub use parts::{Part, Parts};
 pub use rewrite::Rewriter;
-pub use survey::{Analyzer, ConversionPlan};
+pub use scan::ContentScan;
 
 /// Maximum line length in bytes, excluding CRLF (RFC 5321 section 4.5.3.1.6).
 pub const LINE_BYTES_MAX: usize = 998;
@@ -54,20 +54,23 @@ pub const PARTS_MAX: u32 = 20_000;
 /// Maximum length of a boundary in bytes. RFC 2046 section 5.1.1 allows 70, but some programs use
 /// more.
 pub const BOUNDARY_BYTES_MAX: usize = 250;
-/// Maximum bytes of a message's or part's header block, the only data held in memory. An edge
-/// accepts half of this and prepends its own field.
+/// Maximum size in bytes of a message's or part's header block, the only data that conversion holds
+/// in memory. An edge node accepts half of this size and then prepends its own header fields.
 pub const HEADER_BYTES_MAX: usize = 2 * crate::limits::HEADER_BYTES_MAX;
 /// Maximum parameters per field. A file name of 255 characters needs about 40 sections.
 pub const PARAMETERS_MAX: usize = 1000;
-/// Allowed total header growth, in bytes per message byte. Very short words and parts grow more
-/// than tenfold, but real mail does not consist only of those.
+/// Number of bytes by which conversion may grow a message's headers in total, per byte of the
+/// message. Very short words and parts grow more than tenfold, but real mail does not consist only
+/// of those.
 const HEADER_GROWTH_FACTOR: u64 = 2;
-/// Bytes by which headers may grow in addition, so that a small message is always converted.
+/// Fixed number of bytes by which conversion may grow headers, on top of `HEADER_GROWTH_FACTOR`, so
+/// that a small message is always converted.
 const HEADER_GROWTH_BYTES: u64 = 32 * 1024;
 
 /// The largest result, in bytes, of converting a message of `bytes` bytes.
 pub fn converted_bytes_max(bytes: u64) -> u64 {
-    // Quoted-printable, the widest encoding of a body, takes a little over three bytes for one.
+    // Quoted-printable, the largest body encoding, needs a little over three output bytes per input
+    // byte.
     (4 + HEADER_GROWTH_FACTOR) * bytes + HEADER_GROWTH_BYTES
 }
 
@@ -77,6 +80,6 @@ pub fn converted_bytes_max(bytes: u64) -> u64 {
 pub struct NextHopSupport {
     /// Accepts 8-bit bytes in bodies (8BITMIME).
     pub eight_bit: bool,
-    /// UTF-8 in header fields (SMTPUTF8).
+    /// Accepts UTF-8 in header fields (SMTPUTF8).
     pub utf8_header: bool,
 }

@@ -3,7 +3,7 @@
 use crate::header::fields;
 use crate::mime::entity::{BodyKind, Entity};
 use crate::mime::field::parameters;
-use crate::mime::walk::{MimeParser, Visitor};
+use crate::mime::parser::{MimeParser, Visitor};
 
 /// A part that is not a multipart. An attached message is one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub struct Part {
     pub charset: Option<String>,
     /// The Content-Transfer-Encoding in lower case; empty without that field.
     pub transfer_encoding: String,
-    /// Whether its Content-Disposition is `attachment`.
+    /// Whether the part's Content-Disposition is `attachment`.
     pub is_attachment: bool,
     /// The body, still in its transfer encoding.
     pub body: Vec<u8>,
@@ -23,7 +23,7 @@ pub struct Part {
 /// The parts of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parts {
-    /// In the order of the message.
+    /// The parts that are not multiparts, in message order.
     pub leaves: Vec<Part>,
     /// Whether every multipart has a usable boundary and a closing delimiter.
     pub is_complete: bool,
@@ -56,7 +56,7 @@ impl Visitor for Collector {
     fn entity(&mut self, entity: &Entity, header: &[u8], _: Option<&[u8]>) {
         let read = |name: &[u8]| {
             let field = fields(header).find(|field| field.is(name));
-            let parsed = field.and_then(|field| parameters::read(field.value));
+            let parsed = field.and_then(|field| parameters::parse(field.value));
             parsed.unwrap_or_default()
         };
         let (declared, parameters) = read(b"Content-Type");
@@ -107,7 +107,7 @@ mod tests {
         Subject: inner\r\n\r\ntext\r\n--b--\r\n";
 
     #[test]
-    fn signed_messages_are_entered_and_attached_ones_are_not() {
+    fn splits_signed_messages_but_not_attached_messages() {
         let parts = Parts::parse(MESSAGE.as_bytes()).unwrap();
         let html = Part {
             media_type: "text/html".into(),

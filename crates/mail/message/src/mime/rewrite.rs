@@ -1,17 +1,18 @@
-//! The second pass, which writes the converted message.
+//! The second pass of MIME conversion, which writes the converted message.
 
 use std::sync::Arc;
 
+use crate::mime::analyze::{Action, ConversionPlan};
 use crate::mime::encode::Encoder;
 use crate::mime::entity::{BodyKind, Entity};
 use crate::mime::header::{self, HeaderChange};
-use crate::mime::survey::{Action, ConversionPlan};
-use crate::mime::walk::{MimeParser, Visitor};
+use crate::mime::parser::{MimeParser, Visitor};
 
-/// Converts a message according to its plan. The chunks may differ from those of the first pass.
+/// Converts a message according to its `ConversionPlan`. The input may be split into different
+/// chunks than when the plan was built.
 #[derive(Debug)]
 pub struct Rewriter {
-    walk: MimeParser,
+    parser: MimeParser,
     writer: Writer,
     /// Whether the output so far ends with a line ending.
     ends_with_newline: bool,
@@ -21,7 +22,7 @@ impl Rewriter {
     /// Creates a rewriter for a plan that requires changes.
     pub fn new(plan: Arc<ConversionPlan>) -> Rewriter {
         Rewriter {
-            walk: if plan.is_flat {
+            parser: if plan.is_flat {
                 MimeParser::flat()
             } else {
                 MimeParser::default()
@@ -29,7 +30,7 @@ impl Rewriter {
             ends_with_newline: true,
             writer: Writer {
                 plan,
-                done: 0,
+                actions_applied: 0,
                 events: 0,
                 encoder: None,
                 out: Vec::new(),
@@ -41,14 +42,14 @@ impl Rewriter {
     pub fn push(&mut self, piece: &[u8]) -> Vec<u8> {
         // Most messages grow only slightly; larger growth costs a reallocation.
         self.writer.out.reserve(piece.len() + piece.len() / 8);
-        self.walk.push(piece, &mut self.writer);
+        self.parser.push(piece, &mut self.writer);
         self.take_output()
     }
 
     /// Ends the message and returns the remaining output, adding a final line ending if it is
     /// missing.
     pub fn finish(mut self) -> Vec<u8> {
-        self.walk.finish(&mut self.writer);
+        self.parser.finish(&mut self.writer);
         let mut out = self.take_output();
         if !self.ends_with_newline {
             out.extend_from_slice(b"\r\n");
@@ -69,7 +70,7 @@ impl Rewriter {
 struct Writer {
     plan: Arc<ConversionPlan>,
     /// Number of plan actions already applied.
-    done: usize,
+    actions_applied: usize,
     events: u32,
     /// Encoder for the current body, or `None` to copy it.
     encoder: Option<Encoder>,
@@ -77,13 +78,14 @@ struct Writer {
 }
 
 impl Writer {
-    /// Advances to the next event and returns its planned action.
-    fn begin(&mut self) -> Option<Action> {
+    /// Advances to the next parser event that starts a body, and returns the conversion planned for
+    /// that body.
+    fn next_action(&mut self) -> Option<Action> {
         self.events += 1;
-        let next = self.plan.actions.get(self.done);
+        let next = self.plan.actions.get(self.actions_applied);
         let action = next.filter(|(event, _)| *event == self.events);
         let action = action.map(|(_, action)| *action);
-        self.done += usize::from(action.is_some());
+        self.actions_applied += usize::from(action.is_some());
         self.encoder = action.map(Action::encoder);
         action
     }
@@ -91,7 +93,7 @@ impl Writer {
 
 impl Visitor for Writer {
     fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>) {
-        let action = self.begin();
+        let action = self.next_action();
         if entity.is_copied(self.plan.forces_ascii) {
             self.out.extend_from_slice(fields);
             return self.out.extend_from_slice(blank.unwrap_or_default());
@@ -99,7 +101,7 @@ impl Visitor for Writer {
         let change = action.map(Action::change).unwrap_or_default();
         let is_tree = matches!(entity.kind, BodyKind::Multipart { .. });
         let change = HeaderChange {
-            version: entity.is_message && (change.encoding.is_some() || is_tree),
+            add_mime_version: entity.is_message && (change.encoding.is_some() || is_tree),
             is_ascii: self.plan.is_ascii,
             forces_ascii: self.plan.forces_ascii,
             ..change
@@ -109,7 +111,7 @@ impl Visitor for Writer {
     }
 
     fn preamble_or_epilogue(&mut self) {
-        self.begin();
+        self.next_action();
     }
 
     fn text(&mut self, bytes: &[u8]) {

@@ -17,13 +17,13 @@ pub(super) enum Step {
     Connect,
     Helo,
     Mail,
-    /// Carries the recipient's index.
+    /// Sends the recipient with this index.
     Rcpt(usize),
     Data,
-    /// Carries the field's byte offset in the header.
+    /// Sends the header field at this byte offset in the header.
     Field(usize),
     EndOfHeader,
-    /// Carries the chunk's byte offset in the body.
+    /// Sends the body chunk at this byte offset in the body.
     Body(usize),
     End,
 }

@@ -26,29 +26,29 @@ impl EditableHeader {
         let mut at = 0;
         while let Some(field) = message.field_at(at) {
             at += field.len();
-            fields.place(usize::MAX, field);
+            fields.insert_field(usize::MAX, field);
         }
         fields
     }
 
     pub fn insert(&mut self, index: usize, name: &[u8], value: &[u8]) -> Result<(), Error> {
-        self.place(index, compose(name, value)?);
+        self.insert_field(index, compose(name, value)?);
         Ok(())
     }
 
     pub fn replace(&mut self, occurrence: u32, name: &[u8], value: &[u8]) -> Result<(), Error> {
         let field = compose(name, value)?;
         let named = self.by_name.get(&name.to_ascii_lowercase());
-        match named.and_then(|named| named.get(position(occurrence))) {
+        match named.and_then(|named| named.get(occurrence_index(occurrence))) {
             Some(number) => self.all[*number] = Some(field),
-            None => self.place(usize::MAX, field),
+            None => self.insert_field(usize::MAX, field),
         }
         Ok(())
     }
 
     pub fn delete(&mut self, occurrence: u32, name: &[u8]) {
         let named = self.by_name.get_mut(&name.to_ascii_lowercase());
-        if let Some(number) = named.and_then(|named| named.remove(position(occurrence))) {
+        if let Some(number) = named.and_then(|named| named.remove(occurrence_index(occurrence))) {
             self.all[number] = None;
         }
     }
@@ -61,8 +61,8 @@ impl EditableHeader {
         parts.concat().into()
     }
 
-    /// Inserts a field after `index` others, or at the end.
-    fn place(&mut self, index: usize, field: Bytes) {
+    /// Inserts a field after the first `index` fields, or at the end if there are fewer.
+    fn insert_field(&mut self, index: usize, field: Bytes) {
         let name = field_name(&field).unwrap_or_default().to_ascii_lowercase();
         let number = self.all.len();
         let is_named =
@@ -84,16 +84,16 @@ impl EditableHeader {
 }
 
 /// Converts a 1-based occurrence to an index. Some filters send 0 for the first.
-fn position(occurrence: u32) -> usize {
+fn occurrence_index(occurrence: u32) -> usize {
     occurrence.saturating_sub(1) as usize
 }
 
 /// Builds exactly one field from any value, by dropping blank lines and indenting continuation
 /// lines (RFC 5322 section 2.2.3).
 fn compose(name: &[u8], value: &[u8]) -> Result<Bytes, Error> {
-    // RFC 5322 section 3.6.8.
+    // A field name must be printable ASCII without a colon (RFC 5322 section 3.6.8).
     if name.is_empty() || !name.iter().all(|b| b.is_ascii_graphic() && *b != b':') {
-        return Err(Error::FieldName(refusal::reason(name)));
+        return Err(Error::FieldName(refusal::sanitize_reason(name)));
     }
     let mut field = [name, b":"].concat();
     let mut lines = lines(value);

@@ -1,4 +1,4 @@
-//! Several milters, and milters that fail.
+//! Tests for chains of several milters, and for milters that fail.
 
 use std::time::Duration;
 
@@ -7,28 +7,32 @@ use milter::{Error, OnFailure, Verdict};
 use tokio::net::UnixListener;
 
 use crate::scripted::{
-    Act, BYTES_MAX, CONTENT, Script, filter, milter_at, negotiation, packet, text,
+    BODY_BYTES_MAX, CONTENT, Script, ScriptAction, filter, message_text, milter_at, negotiation,
+    packet,
 };
 
-fn adds(field: &str) -> Script {
+fn script_adding_field(field: &str) -> Script {
     Script::default().on("E", &[packet(b'h', field), packet(b'a', "")])
 }
 
 #[tokio::test]
-async fn each_milter_sees_the_changes_before_it_also_over_a_unix_socket() {
+async fn later_milter_sees_earlier_changes_over_unix_socket() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("milter");
     let listener = UnixListener::bind(&path).unwrap();
     let serve = async move {
-        adds("B\0b\0")
+        script_adding_field("B\0b\0")
             .serve(listener.accept().await.unwrap().0)
             .await
     };
     let received = tokio::spawn(serve);
-    let first = adds("A\0a\0").start().await.0;
+    let first = script_adding_field("A\0a\0").start().await.0;
     let second = milter_at(&format!("unix:{}", path.display()));
     let filtered = filter(&[first, second], "X: y\r\n\r\n").await;
-    assert_eq!(text(&filtered.message), "X: y\r\nA: a\r\nB: b\r\n\r\n");
+    assert_eq!(
+        message_text(&filtered.message),
+        "X: y\r\nA: a\r\nB: b\r\n\r\n"
+    );
     assert!(received.await.unwrap().contains(&"LA|a|".into()));
 }
 
@@ -37,7 +41,7 @@ async fn quarantine_continues_chain_and_rejection_ends_it() {
     let holds = Script::default().on("E", &[packet(b'q', "a\nvirus\0"), packet(b'a', "")]);
     let chain = [
         holds.clone().start().await.0,
-        adds("A\0a\0").start().await.0,
+        script_adding_field("A\0a\0").start().await.0,
     ];
     let filtered = filter(&chain, CONTENT).await;
     let reason = "quarantined by milter one: a virus";
@@ -78,7 +82,11 @@ async fn failure_policy_applies_to_unreachable_milter() {
     ] {
         let mut away = milter_at(&format!("unix:{}/none", folder.path().display()));
         away.on_failure = on_failure;
-        let filtered = filter(&[away, adds("A\0a\0").start().await.0], CONTENT).await;
+        let filtered = filter(
+            &[away, script_adding_field("A\0a\0").start().await.0],
+            CONTENT,
+        )
+        .await;
         assert!(matches!(filtered.runs[0].result, Err(Error::Connect(..))));
         assert_eq!((filtered.verdict, filtered.changed), (verdict, goes_on));
     }
@@ -94,14 +102,20 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
         )
     };
     let long = |length| packet(b'h', format!("X\0{}\0", "x".repeat(length)));
-    let half = packet(b'b', vec![b'\n'; BYTES_MAX as usize / 2 + 1]);
-    let leaves = vec![Act::Send(packet(b'h', "A\0a\0")), Act::Close];
+    let half = packet(b'b', vec![b'\n'; BODY_BYTES_MAX as usize / 2 + 1]);
+    let leaves = vec![
+        ScriptAction::Send(packet(b'h', "A\0a\0")),
+        ScriptAction::Close,
+    ];
     for (script, error) in [
         (
-            Script::default().acts("O", vec![Act::Close]),
+            Script::default().with_actions("O", vec![ScriptAction::Close]),
             "during negotiation",
         ),
-        (Script::default().acts("E", leaves), "before its verdict"),
+        (
+            Script::default().with_actions("E", leaves),
+            "before its verdict",
+        ),
         (at("O", negotiation(1, 0, b"")), "version 1"),
         (at("O", packet(b'a', "")), "no answer to the negotiation"),
         (at("O", packet(b'O', "\0\0")), "cut short"),
@@ -124,25 +138,25 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
         (at_end(half.repeat(2)), "a body"),
         (at_end(half.clone()), "a body"),
     ] {
-        let (filtered, _) = script.play(CONTENT).await;
+        let (filtered, _) = script.run(CONTENT).await;
         let message = filtered.runs[0].result.as_ref().unwrap_err().to_string();
         assert!(message.contains(error), "{message}: not {error}");
         assert_eq!(
             filtered.verdict,
             Verdict::Refuse(Reply::filter_unavailable())
         );
-        assert_eq!(text(&filtered.message), CONTENT);
+        assert_eq!(message_text(&filtered.message), CONTENT);
     }
 }
 
 #[tokio::test]
-async fn only_progress_gives_a_milter_more_time() {
+async fn only_progress_packets_extend_the_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let slowly = |sent: Vec<u8>| async move {
-        let step = [Act::Sleep(TIMEOUT / 10), Act::Send(sent)];
+        let step = [ScriptAction::Sleep(TIMEOUT / 10), ScriptAction::Send(sent)];
         let acts = step.iter().cycle().take(30).cloned();
-        let acts = acts.chain([Act::Send(packet(b'a', ""))]).collect();
-        let (mut milter, _) = Script::default().acts("E", acts).start().await;
+        let acts = acts.chain([ScriptAction::Send(packet(b'a', ""))]).collect();
+        let (mut milter, _) = Script::default().with_actions("E", acts).start().await;
         milter.timeout = TIMEOUT;
         filter(&[milter], CONTENT).await.runs.remove(0).result
     };
@@ -157,12 +171,12 @@ async fn only_progress_gives_a_milter_more_time() {
 }
 
 #[tokio::test]
-async fn a_milter_that_reads_nothing_runs_out_of_time() {
+async fn milter_that_stops_reading_times_out() {
     let stalls = vec![
-        Act::Send(negotiation(6, 0xf_f080, b"")),
-        Act::Sleep(Duration::from_secs(60)),
+        ScriptAction::Send(negotiation(6, 0xf_f080, b"")),
+        ScriptAction::Sleep(Duration::from_secs(60)),
     ];
-    let (mut milter, _) = Script::default().acts("O", stalls).start().await;
+    let (mut milter, _) = Script::default().with_actions("O", stalls).start().await;
     milter.timeout = Duration::from_millis(300);
     let filtered = filter(&[milter], &"a line\r\n".repeat(3_000_000)).await;
     assert!(matches!(filtered.runs[0].result, Err(Error::TimedOut(_))));

@@ -1,4 +1,4 @@
-//! Changes to a message.
+//! Tests for the changes that a milter makes to a message.
 
 use bytes::Bytes;
 use milter::{Change, Message, Verdict};
@@ -6,14 +6,14 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::scripted::{Script, numbered, packet, text};
+use crate::scripted::{Script, message_text, packet, packet_with_number};
 
-async fn changed(content: &str, changes: &[Vec<u8>]) -> String {
+async fn apply_milter_changes(content: &str, changes: &[Vec<u8>]) -> String {
     let script = Script::default().on("E", &[changes.concat(), packet(b'c', "")]);
-    let (filtered, _) = script.play(content).await;
+    let (filtered, _) = script.run(content).await;
     assert_eq!(filtered.verdict, Verdict::Accept, "{:?}", filtered.runs);
     assert!(filtered.changed);
-    text(&filtered.message)
+    message_text(&filtered.message)
 }
 
 #[tokio::test]
@@ -21,15 +21,15 @@ async fn fields_are_added_inserted_changed_and_deleted() {
     let content = "A: 1\r\nB :x\r\n y\r\na: 2\r\nA: 3\r\n\r\nA: body\r\n";
     let changes = [
         packet(b'h', "Last\0one\ntwo\0"),
-        numbered(b'i', 0, "First\0f\0"),
-        numbered(b'm', 2, "A\0second\0"),
-        numbered(b'm', 1, "a\0\0"),
-        numbered(b'm', 9, "A\0\0"),
-        numbered(b'm', 1, "New\0n\0"),
-        numbered(b'i', 2, "C\0c\0"),
+        packet_with_number(b'i', 0, "First\0f\0"),
+        packet_with_number(b'm', 2, "A\0second\0"),
+        packet_with_number(b'm', 1, "a\0\0"),
+        packet_with_number(b'm', 9, "A\0\0"),
+        packet_with_number(b'm', 1, "New\0n\0"),
+        packet_with_number(b'i', 2, "C\0c\0"),
     ];
     assert_eq!(
-        changed(content, &changes).await,
+        apply_milter_changes(content, &changes).await,
         "First: f\r\nB :x\r\n y\r\nC: c\r\nA: second\r\nA: 3\r\nLast: one\r\n\ttwo\r\nNew: n\r\n\r\nA: body\r\n"
     );
 }
@@ -39,14 +39,17 @@ async fn a_body_is_replaced_from_parts_or_from_one_large_packet() {
     let parts = [packet(b'b', "a\r"), packet(b'b', "\nb\n.\nc\rd")];
     let content = "X: y\r\n\r\nold\r\n";
     let expected = "X: y\r\n\r\na\r\nb\r\n.\r\nc d\r\n";
-    assert_eq!(changed(content, &parts).await, expected);
+    assert_eq!(apply_milter_changes(content, &parts).await, expected);
     let large = "a line\r\n".repeat(300_000);
-    assert!(changed(content, &[packet(b'b', &large)]).await == format!("X: y\r\n\r\n{large}"));
+    assert!(
+        apply_milter_changes(content, &[packet(b'b', &large)]).await
+            == format!("X: y\r\n\r\n{large}")
+    );
 }
 
 #[tokio::test]
-async fn text_without_a_header_stays_text() {
-    let added = changed(" indented\r\n", &[packet(b'h', "X\0y\0")]).await;
+async fn added_field_does_not_absorb_headerless_body() {
+    let added = apply_milter_changes(" indented\r\n", &[packet(b'h', "X\0y\0")]).await;
     assert_eq!(added, "X: y\r\n\r\n indented\r\n");
 }
 
@@ -55,10 +58,12 @@ async fn every_field_of_the_largest_header_can_be_deleted() {
     let count = message::limits::HEADER_BYTES_MAX / "X:\r\n".len() - 1;
     let content = format!("{}\r\n", "X:\r\n".repeat(count));
     let unheard = crate::scripted::negotiation(6, 0x20, b"");
-    let deletions = (1..=count as u32).rev().map(|n| numbered(b'm', n, "X\0\0"));
+    let deletions = (1..=count as u32)
+        .rev()
+        .map(|n| packet_with_number(b'm', n, "X\0\0"));
     let packets: Vec<_> = deletions.chain([packet(b'a', "")]).collect();
     let script = Script::default().on("O", &[unheard]).on("E", &packets);
-    assert_eq!(text(&script.play(&content).await.0.message), "\r\n");
+    assert_eq!(message_text(&script.run(&content).await.0.message), "\r\n");
 }
 
 fn is_canonical(text: &str) -> bool {
@@ -77,8 +82,8 @@ proptest! {
     fn values_cannot_inject_fields_or_bare_line_endings(value in "[\r\n \t.a:]{0,12}", body in "[\r\n.a]{0,12}") {
         let add = Change::Insert { index: 0, name: "X".into(), value: value.into() };
         let message = Message::new("Y: z\r\n\r\n".into()).apply(&[add, Change::Body(body.into())]).unwrap();
-        prop_assert!(is_canonical(&text(&message)));
-        prop_assert_eq!(&Message::new(text(&message).into()), &message);
+        prop_assert!(is_canonical(&message_text(&message)));
+        prop_assert_eq!(&Message::new(message_text(&message).into()), &message);
         let without = message.apply(&[Change::Delete { occurrence: 1, name: "X".into() }]).unwrap();
         prop_assert_eq!(&without.header()[..], b"Y: z\r\n\r\n");
     }
@@ -106,6 +111,6 @@ proptest! {
                 _ => Change::Delete { occurrence: number, name },
             });
         }
-        prop_assert_eq!(text(&message.apply(&changes).unwrap()), format!("{}\r\n", list.concat()));
+        prop_assert_eq!(message_text(&message.apply(&changes).unwrap()), format!("{}\r\n", list.concat()));
     }
 }

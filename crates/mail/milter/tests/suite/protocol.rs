@@ -8,17 +8,19 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::scripted::{CONTENT, Script, envelope, negotiation, numbered, packet, session, text};
+use crate::scripted::{
+    CONTENT, Script, envelope, message_text, negotiation, packet, packet_with_number, session,
+};
 
 /// Returns the command letters of the received packets, excluding macros.
-fn steps(received: &[String]) -> String {
+fn command_letters(received: &[String]) -> String {
     let letters = received.iter().filter_map(|packet| packet.chars().next());
     letters.filter(|letter| *letter != 'D').collect()
 }
 
 #[tokio::test]
 async fn milter_receives_the_whole_session() {
-    let (filtered, received) = Script::default().play(CONTENT).await;
+    let (filtered, received) = Script::default().run(CONTENT).await;
     let expected = [
         "O[0, 0, 0, 6, 0, 0, 1, 33, 0, 1f, ff, ff]",
         "DCj|mx.example.org|v|Postroad|_|unknown [192.0.2.1]|{daemon_name}|smtp|{client_addr}|192.0.2.1|\
@@ -48,32 +50,36 @@ async fn milter_receives_the_whole_session() {
         (filtered.verdict, filtered.changed),
         (Verdict::Accept, false)
     );
-    assert_eq!(text(&filtered.message), CONTENT);
+    assert_eq!(message_text(&filtered.message), CONTENT);
 }
 
-/// This must be a rejection, not a milter failure, which `onFailure: Accept` would let through.
+/// A header field that exceeds the packet size rejects the message. It must not count as a milter
+/// failure, which `onFailure: Accept` would let through.
 #[tokio::test]
-async fn a_field_that_fits_no_packet_is_refused() {
+async fn field_larger_than_a_packet_is_rejected() {
     let content = |length: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(length - 4));
-    let (filtered, _) = Script::default().play(&content(FIELD_BYTES_MAX)).await;
+    let (filtered, _) = Script::default().run(&content(FIELD_BYTES_MAX)).await;
     assert_eq!(filtered.verdict, Verdict::Accept);
 
     let larger = content(FIELD_BYTES_MAX + 1);
-    let (filtered, received) = Script::default().play(&larger).await;
+    let (filtered, received) = Script::default().run(&larger).await;
     let text = "a header field has more than 65535 octets";
     let reply = Reply::header_too_large().with_text(text.to_owned());
     assert_eq!(filtered.verdict, Verdict::Refuse(reply));
-    assert_eq!(steps(&received), "OCHMRRTQ");
+    assert_eq!(command_letters(&received), "OCHMRRTQ");
 
     let without_fields = Script::default().on("O", &[negotiation(6, 0x20, b"")]);
-    let (filtered, _) = without_fields.play(&larger).await;
+    let (filtered, _) = without_fields.run(&larger).await;
     assert_eq!(filtered.verdict, Verdict::Accept);
 }
 
 #[tokio::test]
-async fn negotiation_leaves_steps_and_replies_out() {
+async fn negotiated_options_skip_steps_and_replies() {
     let with = |version, options| Script::default().on("O", &[negotiation(version, options, b"")]);
-    assert_eq!(steps(&with(2, 0).play(CONTENT).await.1), "OCHMRRLLNBEQ");
+    assert_eq!(
+        command_letters(&with(2, 0).run(CONTENT).await.1),
+        "OCHMRRLLNBEQ"
+    );
     let unwanted = [
         (0x01, 'C'),
         (0x02, 'H'),
@@ -85,8 +91,11 @@ async fn negotiation_leaves_steps_and_replies_out() {
         (0x200, 'T'),
     ];
     for (option, letter) in unwanted {
-        let (_, received) = with(6, option).play(CONTENT).await;
-        assert_eq!(steps(&received), "OCHMRRTLLNBEQ".replace(letter, ""));
+        let (_, received) = with(6, option).run(CONTENT).await;
+        assert_eq!(
+            command_letters(&received),
+            "OCHMRRTLLNBEQ".replace(letter, "")
+        );
         assert!(
             received
                 .iter()
@@ -105,8 +114,8 @@ async fn negotiation_leaves_steps_and_replies_out() {
     ];
     for (option, letter) in unanswered {
         let script = with(6, option).on(letter, &[]).on("E", &[packet(b'd', "")]);
-        let (filtered, received) = script.play(CONTENT).await;
-        assert_eq!(steps(&received), "OCHMRRTLLNBEQ");
+        let (filtered, received) = script.run(CONTENT).await;
+        assert_eq!(command_letters(&received), "OCHMRRTLLNBEQ");
         assert_eq!(filtered.verdict, Verdict::Discard);
     }
 }
@@ -114,7 +123,7 @@ async fn negotiation_leaves_steps_and_replies_out() {
 #[tokio::test]
 async fn a_milter_gets_the_macros_that_it_asks_for() {
     let asked = negotiation(6, 0, b"\0\0\0\x05{auth_authen}, {nothing} {j} {j}\0");
-    let (_, received) = Script::default().on("O", &[asked]).play(CONTENT).await;
+    let (_, received) = Script::default().on("O", &[asked]).run(CONTENT).await;
     assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
 }
 
@@ -125,10 +134,13 @@ async fn leading_space_option_is_honored() {
         (0x10_0000, "LFrom| a@example.com|", "X:y\r\n"),
     ] {
         let script = Script::default().on("O", &[negotiation(6, options, b"")]);
-        let script = script.on("E", &[numbered(b'i', 0, "X\0y\0"), packet(b'a', "")]);
-        let (filtered, received) = script.play(CONTENT).await;
+        let script = script.on(
+            "E",
+            &[packet_with_number(b'i', 0, "X\0y\0"), packet(b'a', "")],
+        );
+        let (filtered, received) = script.run(CONTENT).await;
         assert!(received.contains(&heard_as.into()), "{received:?}");
-        assert_eq!(text(&filtered.message), format!("{added}{CONTENT}"));
+        assert_eq!(message_text(&filtered.message), format!("{added}{CONTENT}"));
     }
 }
 
@@ -136,7 +148,7 @@ async fn leading_space_option_is_honored() {
 async fn body_is_sent_in_packets_until_skip() {
     let body = "a line\r\n".repeat(20_000);
     let content = format!("X: a\0b\r\n\r\n{body}");
-    let (_, received) = Script::default().play(&content).await;
+    let (_, received) = Script::default().run(&content).await;
     let parts: Vec<&str> = received
         .iter()
         .filter_map(|p| p.strip_prefix('B'))
@@ -144,8 +156,14 @@ async fn body_is_sent_in_packets_until_skip() {
     assert!(parts.len() == 3 && parts[0].len() == 65_535 && parts.concat() == body);
     assert!(received.contains(&"LX|a b|".into()));
     let skips = Script::default().on("B", &[packet(b's', "")]);
-    assert_eq!(steps(&skips.play(&content).await.1), "OCHMRRTLNBEQ");
-    assert_eq!(steps(&Script::default().play("").await.1), "OCHMRRTNEQ");
+    assert_eq!(
+        command_letters(&skips.run(&content).await.1),
+        "OCHMRRTLNBEQ"
+    );
+    assert_eq!(
+        command_letters(&Script::default().run("").await.1),
+        "OCHMRRTNEQ"
+    );
 }
 
 #[tokio::test]
@@ -158,16 +176,16 @@ async fn a_verdict_may_come_at_any_step() {
             (b't', Verdict::Refuse(Reply::filter_deferred())),
         ] {
             let script = Script::default().on(step, &[packet(letter, "")]);
-            let (filtered, received) = script.play(CONTENT).await;
+            let (filtered, received) = script.run(CONTENT).await;
             assert_eq!(filtered.verdict, verdict);
-            assert!(steps(&received).ends_with(&format!("{step}Q")));
+            assert!(command_letters(&received).ends_with(&format!("{step}Q")));
         }
     }
 }
 
-async fn refusal(step: &'static str, milter_reply: &str) -> String {
+async fn smtp_reply_for(step: &'static str, milter_reply: &str) -> String {
     let script = Script::default().on(step, &[packet(b'y', milter_reply)]);
-    match script.play(CONTENT).await.0.verdict {
+    match script.run(CONTENT).await.0.verdict {
         Verdict::Refuse(reply) => String::from_utf8(reply.to_bytes()).unwrap(),
         other => panic!("{other:?}"),
     }
@@ -189,21 +207,21 @@ async fn custom_reply_is_sanitized_and_forwarded() {
         ),
         ("5 no\0", "550 5.7.1 rejected by a mail filter\r\n"),
     ] {
-        assert_eq!(refusal("E", milter_reply).await, received);
+        assert_eq!(smtp_reply_for("E", milter_reply).await, received);
     }
 }
 
 #[tokio::test]
 async fn one_refused_recipient_refuses_the_message_and_is_named() {
     assert_eq!(
-        refusal("R<c@", "550 5.1.1 unknown\0").await,
+        smtp_reply_for("R<c@", "550 5.1.1 unknown\0").await,
         "550 5.1.1 no recipient gets this message, because of <c@example.org>: unknown\r\n"
     );
 }
 
 /// Feeds `input` in chunks of `piece` bytes and returns how the conversation ends, or `None` if it
 /// needs more input.
-fn ending(input: &[u8], piece: usize) -> Option<String> {
+fn conversation_outcome(input: &[u8], piece: usize) -> Option<String> {
     let (envelope, message) = (envelope(), Message::new(Bytes::from(CONTENT)));
     let session = session(&envelope);
     let mut conversation = Conversation::new(&session, &message, 100);
@@ -233,6 +251,6 @@ proptest! {
     ) {
         let mut input = negotiation(6, options, b"");
         input.extend(packets.iter().flat_map(|(letter, data)| packet(letter.as_bytes()[0], data)));
-        prop_assert_eq!(ending(&input, piece), ending(&input, input.len()));
+        prop_assert_eq!(conversation_outcome(&input, piece), conversation_outcome(&input, input.len()));
     }
 }

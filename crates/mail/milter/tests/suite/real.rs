@@ -1,5 +1,5 @@
-//! Real milters, each started here with a configuration of its own that asks nothing of the
-//! network. They need Debian's packages `rspamd`, `opendkim`, `clamav-daemon`, `clamav-milter`,
+//! Tests against real milters, each started with its own configuration that needs no network
+//! access. They need Debian's packages `rspamd`, `opendkim`, `clamav-daemon`, `clamav-milter`,
 //! `openssl` and `python3-dkim`:
 //!
 //! `cargo test -p milter --test milter_suite -- --ignored`
@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use tokio::net::UnixStream;
 
-use crate::scripted::{filter, milter_at, text};
+use crate::scripted::{filter, message_text, milter_at};
 
 const HEADER: &str = "From: a@example.com\r\nTo:b@example.org\r\nSubject:  two\r\n\tlines \r\n\
                       Date: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@example.com>\r\n\r\n";
@@ -35,16 +35,16 @@ impl Sandbox {
         }
     }
 
-    fn fill(&self, text: &str) -> String {
+    fn substitute_dir(&self, text: &str) -> String {
         text.replace("DIR", self.folder.path().to_str().unwrap())
     }
 
     fn write(&self, name: &str, text: &str) {
-        fs::write(self.folder.path().join(name), self.fill(text)).unwrap();
+        fs::write(self.folder.path().join(name), self.substitute_dir(text)).unwrap();
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut words = line.split(' ').map(|word| self.fill(word));
+        let mut words = line.split(' ').map(|word| self.substitute_dir(word));
         let mut command = Command::new(words.next().unwrap());
         command.args(words).stdin(Stdio::null());
         command
@@ -87,11 +87,11 @@ impl Drop for Sandbox {
 #[tokio::test]
 #[ignore = "needs rspamd"]
 async fn rspamd_marks_rewrites_and_rejects() {
-    let mut place = Sandbox::new();
+    let mut sandbox = Sandbox::new();
     // rspamd requires a name server, but sends no queries without modules.
     let names = UdpSocket::bind("127.0.0.1:0").unwrap();
     let names = names.local_addr().unwrap();
-    place.write(
+    sandbox.write(
         "rspamd.conf",
         &format!(
             r#"options {{ filters = ""; enable_test_patterns = true; disable_hyperscan = true; pidfile = "DIR/pid"; tempdir = "DIR";
@@ -103,7 +103,7 @@ async fn rspamd_marks_rewrites_and_rejects() {
             "#
         ),
     );
-    place.write(
+    sandbox.write(
         "rule.lua",
         "rspamd_config:register_symbol({name = 'SEEN', type = 'postfilter', callback = function(task)
            local seen = {task:get_user(), tostring(task:get_ip()), task:get_helo(), task:get_queue_id(),
@@ -111,9 +111,9 @@ async fn rspamd_marks_rewrites_and_rejects() {
            task:set_milter_reply({add_headers = {['X-Seen'] = table.concat(seen, ' ')}, remove_headers = {['X-Forged'] = 0}})
          end})",
     );
-    place.write("suffixes", "com\norg\n");
+    sandbox.write("suffixes", "com\norg\n");
     let line = "rspamd --no-fork --insecure -c DIR/rspamd.conf";
-    let chain = [place.start(line, "milter").await];
+    let chain = [sandbox.start(line, "milter").await];
 
     let body = "a line\r\n".repeat(30_000);
     let content = format!("X-Forged: 1\r\nX-Forged: 2\r\n{HEADER}{body}");
@@ -131,9 +131,9 @@ async fn rspamd_marks_rewrites_and_rejects() {
             "{HEADER}{letter}JS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X\r\n"
         )
     };
-    let marked = text(&filter(&chain, &spam('Y')).await.message);
+    let marked = message_text(&filter(&chain, &spam('Y')).await.message);
     assert!(marked.contains("\r\nX-Spam: Yes\r\n"), "{marked}");
-    let rewritten = text(&filter(&chain, &spam('Z')).await.message);
+    let rewritten = message_text(&filter(&chain, &spam('Z')).await.message);
     assert!(
         rewritten.contains("\r\nSubject: SPAM ") && rewritten.matches("Subject:").count() == 1,
         "{rewritten}"
@@ -151,60 +151,64 @@ async fn rspamd_marks_rewrites_and_rejects() {
 /// differently from the message.
 #[tokio::test]
 #[ignore = "needs opendkim, openssl and dkimpy"]
-async fn what_opendkim_signs_verifies() {
-    let mut place = Sandbox::new();
-    place.run("openssl genrsa -out DIR/key 2048");
-    let public = place.run("openssl rsa -in DIR/key -pubout");
+async fn opendkim_signature_verifies() {
+    let mut sandbox = Sandbox::new();
+    sandbox.run("openssl genrsa -out DIR/key 2048");
+    let public = sandbox.run("openssl rsa -in DIR/key -pubout");
     let public: String = public.lines().filter(|l| !l.starts_with('-')).collect();
     fs::write(
-        place.folder.path().join("record"),
+        sandbox.folder.path().join("record"),
         format!("v=DKIM1; p={public}"),
     )
     .unwrap();
-    place.write(
+    sandbox.write(
         "sign.conf",
         "Mode s\nDomain example.com\nSelector s\nKeyFile DIR/key\nRequireSafeKeys no\nCanonicalization simple/simple\nSocket local:DIR/milter\n",
     );
-    // Not `opendkim -t`, which changes the white space behind colons as it reads.
-    place.write("verify.py", "import dkim\nprint(dkim.verify(open('DIR/signed', 'rb').read(), dnsfunc=lambda name, timeout=0: open('DIR/record', 'rb').read()))\n");
-    let chain = [place.start("opendkim -f -x DIR/sign.conf", "milter").await];
+    // Verify with dkimpy, because `opendkim -t` changes the whitespace after colons when it reads a
+    // message.
+    sandbox.write("verify.py", "import dkim\nprint(dkim.verify(open('DIR/signed', 'rb').read(), dnsfunc=lambda name, timeout=0: open('DIR/record', 'rb').read()))\n");
+    let chain = [sandbox
+        .start("opendkim -f -x DIR/sign.conf", "milter")
+        .await];
 
     let content = format!("{HEADER}{}", ".a line \r\n".repeat(30_000));
     let filtered = filter(&chain, &content).await;
-    let signed = text(&filtered.message);
+    let signed = message_text(&filtered.message);
     assert!(
         signed.starts_with("DKIM-Signature: v=1;"),
         "{:?}",
         filtered.runs
     );
     assert!(signed.ends_with(&content));
-    fs::write(place.folder.path().join("signed"), signed).unwrap();
-    assert_eq!(place.run("python3 DIR/verify.py"), "True\n");
+    fs::write(sandbox.folder.path().join("signed"), signed).unwrap();
+    assert_eq!(sandbox.run("python3 DIR/verify.py"), "True\n");
 }
 
 #[tokio::test]
 #[ignore = "needs clamd and clamav-milter"]
 async fn clamav_marks_clean_mail_and_quarantines_the_rest() {
-    let mut place = Sandbox::new();
+    let mut sandbox = Sandbox::new();
     let pattern: String = "harmless pattern"
         .bytes()
         .map(|b| format!("{b:02x}"))
         .collect();
-    place.write("own.ndb", &format!("Pattern:0:*:{pattern}\n"));
-    place.write(
+    sandbox.write("own.ndb", &format!("Pattern:0:*:{pattern}\n"));
+    sandbox.write(
         "clamd.conf",
         "Foreground yes\nDatabaseDirectory DIR\nTemporaryDirectory DIR\nLocalSocket DIR/clamd\n",
     );
-    place.write(
+    sandbox.write(
         "milter.conf",
         "Foreground yes\nMilterSocket DIR/milter\nClamdSocket unix:DIR/clamd\nTemporaryDirectory DIR\nOnInfected Quarantine\nAddHeader Replace\n",
     );
-    place.start("clamd -c DIR/clamd.conf", "clamd").await;
-    let chain = [place
+    sandbox.start("clamd -c DIR/clamd.conf", "clamd").await;
+    let chain = [sandbox
         .start("clamav-milter -c DIR/milter.conf", "milter")
         .await];
 
-    // clamav-milter defers until it has connected to clamd.
+    // Retry until the message is accepted, because clamav-milter defers mail until it has connected
+    // to clamd.
     let content = format!("X-Virus-Status: forged\r\n{HEADER}hello\r\n");
     let mut clean = filter(&chain, &content).await;
     for _ in 0..100 {
@@ -214,7 +218,7 @@ async fn clamav_marks_clean_mail_and_quarantines_the_rest() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         clean = filter(&chain, &content).await;
     }
-    let marked = text(&clean.message);
+    let marked = message_text(&clean.message);
     assert!(
         marked.contains("X-Virus-Status: Clean\r\n") && !marked.contains("forged"),
         "{clean:?}"

@@ -11,15 +11,15 @@ use tokio::task::JoinHandle;
 
 pub const CONTENT: &str = "From: a@example.com\r\nSubject:  two\r\n\tlines\r\n\r\nhello\r\n";
 /// Size limit of a replacement body in bytes.
-pub const BYTES_MAX: u64 = 4 << 20;
+pub const BODY_BYTES_MAX: u64 = 4 << 20;
 
 pub fn packet(letter: u8, data: impl AsRef<[u8]>) -> Vec<u8> {
     let length = data.as_ref().len() as u32 + 1;
     [&length.to_be_bytes()[..], &[letter], data.as_ref()].concat()
 }
 
-/// A packet whose data begins with a number.
-pub fn numbered(letter: u8, number: u32, data: &str) -> Vec<u8> {
+/// Builds a milter packet whose data is a 32-bit number followed by `data`.
+pub fn packet_with_number(letter: u8, number: u32, data: &str) -> Vec<u8> {
     packet(letter, [&number.to_be_bytes(), data.as_bytes()].concat())
 }
 
@@ -31,23 +31,23 @@ pub fn negotiation(version: u32, options: u32, macros: &[u8]) -> Vec<u8> {
 
 /// An action that the scripted milter takes in response to a packet.
 #[derive(Clone)]
-pub enum Act {
+pub enum ScriptAction {
     Send(Vec<u8>),
     Sleep(Duration),
     Close,
 }
 
-/// Actions keyed by a prefix of the recorded packet text. Other packets get "continue", and
-/// negotiation gets version 6.
+/// The behaviour of a scripted milter: actions keyed by a prefix of the received packet's text.
+/// Other packets are answered with "continue", and negotiation with version 6.
 #[derive(Clone, Default)]
-pub struct Script(Vec<(&'static str, Vec<Act>)>);
+pub struct Script(Vec<(&'static str, Vec<ScriptAction>)>);
 
 impl Script {
     pub fn on(self, prefix: &'static str, packets: &[Vec<u8>]) -> Script {
-        self.acts(prefix, vec![Act::Send(packets.concat())])
+        self.with_actions(prefix, vec![ScriptAction::Send(packets.concat())])
     }
 
-    pub fn acts(mut self, prefix: &'static str, acts: Vec<Act>) -> Script {
+    pub fn with_actions(mut self, prefix: &'static str, acts: Vec<ScriptAction>) -> Script {
         self.0.push((prefix, acts));
         self
     }
@@ -71,9 +71,9 @@ impl Script {
             let own = self.0.iter().find(|(begin, _)| text.starts_with(begin));
             let acts = match (own, data[0]) {
                 (Some((_, acts)), _) => acts.clone(),
-                (None, b'O') => vec![Act::Send(negotiation(6, 0, b""))],
+                (None, b'O') => vec![ScriptAction::Send(negotiation(6, 0, b""))],
                 (None, b'D' | b'Q') => Vec::new(),
-                (None, _) => vec![Act::Send(packet(b'c', ""))],
+                (None, _) => vec![ScriptAction::Send(packet(b'c', ""))],
             };
             received.push(match data[0] {
                 b'O' => format!("O{:x?}", &data[1..]),
@@ -81,9 +81,9 @@ impl Script {
             });
             for act in acts {
                 match act {
-                    Act::Send(bytes) if socket.write_all(&bytes).await.is_ok() => {}
-                    Act::Sleep(time) => tokio::time::sleep(time).await,
-                    Act::Send(_) | Act::Close => return received,
+                    ScriptAction::Send(bytes) if socket.write_all(&bytes).await.is_ok() => {}
+                    ScriptAction::Sleep(time) => tokio::time::sleep(time).await,
+                    ScriptAction::Send(_) | ScriptAction::Close => return received,
                 }
             }
         }
@@ -91,7 +91,7 @@ impl Script {
     }
 
     /// Filters one message through only this milter.
-    pub async fn play(self, content: &str) -> (ChainResult, Vec<String>) {
+    pub async fn run(self, content: &str) -> (ChainResult, Vec<String>) {
         let (milter, task) = self.start().await;
         let filtered = filter(&[milter], content).await;
         (filtered, task.await.unwrap())
@@ -119,7 +119,7 @@ pub fn session(envelope: &Envelope) -> SessionInfo<'_> {
         hostname: "mx.example.org",
         listener: "smtp",
         queue_id: "ID",
-        // The port reads "AB".
+        // Port 16706 is 0x4142, which appears as "AB" in the recorded packet text.
         client: "192.0.2.1:16706".parse().unwrap(),
         client_name: None,
         helo: "c.example",
@@ -131,9 +131,9 @@ pub fn session(envelope: &Envelope) -> SessionInfo<'_> {
 
 pub async fn filter(chain: &[Milter], content: &str) -> ChainResult {
     let content = Bytes::from(content.to_owned());
-    milter::filter(chain, &session(&envelope()), content, BYTES_MAX).await
+    milter::filter(chain, &session(&envelope()), content, BODY_BYTES_MAX).await
 }
 
-pub fn text(message: &milter::Message) -> String {
+pub fn message_text(message: &milter::Message) -> String {
     String::from_utf8([&message.header()[..], message.body()].concat()).unwrap()
 }

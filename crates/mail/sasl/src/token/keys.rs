@@ -50,7 +50,8 @@ fn check_well_formed(key: &Jwk) -> Result<(), serde_json::Error> {
     if other.fields.get("kty").is_none_or(|kty| kty.is_null()) {
         return Err(serde_json::Error::missing_field("kty"));
     }
-    // The members of RSA and elliptic curve keys (RFC 7518 section 6).
+    // Check that the members of RSA and elliptic curve keys (RFC 7518 section 6) are strings, if
+    // present.
     for name in ["kty", "crv", "x", "y", "n", "e"] {
         if let Some(value) = other.fields.get(name) {
             serde_json::from_value::<Option<String>>(value.clone())?;

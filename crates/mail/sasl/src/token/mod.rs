@@ -30,7 +30,7 @@ pub enum TokenError {
     /// The text is not a signed JWT; it may be a password.
     #[error("it is no signed token")]
     Malformed,
-    /// It is signed with a key that the issuer does not publish.
+    /// The token is signed with a key that the issuer does not publish.
     #[error("the issuer does not publish the key that it is signed with")]
     UnknownKey,
     /// The signature is invalid.

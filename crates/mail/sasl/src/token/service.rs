@@ -6,9 +6,9 @@ const PREFIX: &str = "system:serviceaccount:";
 /// A ServiceAccount of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceAccount<'a> {
-    /// Its namespace.
+    /// The ServiceAccount's namespace.
     pub namespace: &'a str,
-    /// Its name.
+    /// The ServiceAccount's name.
     pub name: &'a str,
 }
 

@@ -29,7 +29,7 @@ impl Signer {
     }
 
     /// Returns the public key as a JWK.
-    fn published(&self, id: &str) -> Value {
+    fn public_jwk(&self, id: &str) -> Value {
         let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
         match self {
             Signer::Rsa(pair) => {
@@ -78,7 +78,7 @@ fn claims() -> Value {
     })
 }
 
-fn checked(keys: &Keys, token: &str) -> Result<String, TokenError> {
+fn verify_test_token(keys: &Keys, token: &str) -> Result<String, TokenError> {
     let wanted = Requirements {
         issuer: ISSUER,
         audience: "postroad",
@@ -92,20 +92,27 @@ fn checked(keys: &Keys, token: &str) -> Result<String, TokenError> {
 fn accepts_rsa_and_p256_tokens() {
     for (signer, algorithm) in [(Signer::rsa(), "RS256"), (Signer::p256(), "ES256")] {
         let set =
-            json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, signer.published("a")]});
+            json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, signer.public_jwk("a")]});
         let keys = Keys::parse(&set.to_string()).expect("a set");
         for header in [
             json!({"alg": algorithm, "kid": "a"}),
             json!({"alg": algorithm}),
         ] {
             let token = signer.token(&header, &claims());
-            assert_eq!(checked(&keys, &token), Ok(SUBJECT.into()));
+            assert_eq!(verify_test_token(&keys, &token), Ok(SUBJECT.into()));
         }
         let other = signer.token(&json!({"alg": algorithm, "kid": "b"}), &claims());
-        assert_eq!(checked(&keys, &other), Err(TokenError::UnknownKey));
+        assert_eq!(
+            verify_test_token(&keys, &other),
+            Err(TokenError::UnknownKey)
+        );
         for lie in ["none", "HS256", "RS512"] {
             let token = signer.token(&json!({"alg": lie, "kid": "a"}), &claims());
-            assert_eq!(checked(&keys, &token), Err(TokenError::Signature), "{lie}");
+            assert_eq!(
+                verify_test_token(&keys, &token),
+                Err(TokenError::Signature),
+                "{lie}"
+            );
         }
     }
 }
@@ -113,7 +120,7 @@ fn accepts_rsa_and_p256_tokens() {
 #[test]
 fn rejects_wrong_issuer_audience_or_time() {
     let signer = Signer::p256();
-    let set = json!({"keys": [signer.published("a")]}).to_string();
+    let set = json!({"keys": [signer.public_jwk("a")]}).to_string();
     let keys = Keys::parse(&set).expect("a set");
     let header = json!({"alg": "ES256", "kid": "a"});
     for (field, value, fault) in [
@@ -139,7 +146,7 @@ fn rejects_wrong_issuer_audience_or_time() {
     ] {
         let mut claims = claims();
         claims[field] = value;
-        let checked = checked(&keys, &signer.token(&header, &claims));
+        let checked = verify_test_token(&keys, &signer.token(&header, &claims));
         assert_eq!(checked.err(), fault, "{field}: {}", claims[field]);
     }
 }
@@ -147,23 +154,28 @@ fn rejects_wrong_issuer_audience_or_time() {
 #[test]
 fn rejects_missing_claims_and_unknown_critical_headers() {
     let signer = Signer::p256();
-    let keys = Keys::parse(&json!({"keys": [signer.published("a")]}).to_string()).unwrap();
+    let keys = Keys::parse(&json!({"keys": [signer.public_jwk("a")]}).to_string()).unwrap();
     for name in ["iss", "sub", "aud", "exp"] {
         let mut claims = claims();
         claims.as_object_mut().unwrap().remove(name);
         let token = signer.token(&json!({"alg": "ES256"}), &claims);
-        assert_eq!(checked(&keys, &token), Err(TokenError::Malformed), "{name}");
+        assert_eq!(
+            verify_test_token(&keys, &token),
+            Err(TokenError::Malformed),
+            "{name}"
+        );
     }
     let token = signer.token(&json!({"alg": "ES256", "crit": ["x"], "x": 1}), &claims());
-    assert_eq!(checked(&keys, &token), Err(TokenError::Malformed));
+    assert_eq!(verify_test_token(&keys, &token), Err(TokenError::Malformed));
 }
 
 #[test]
 fn tries_every_key_and_ignores_the_system_clock() {
     let signer = Signer::p256();
-    let set = json!({"keys": [Signer::p256().published("a"), signer.published("b")]});
+    let set = json!({"keys": [Signer::p256().public_jwk("a"), signer.public_jwk("b")]});
     let keys = Keys::parse(&set.to_string()).unwrap();
-    // One time lies before any system clock, and one after it.
+    // Use one time in the far past and one in the far future, so that verification would fail if it
+    // read the system clock.
     for now in [1_000, 100_000_000_000] {
         let mut claims = claims();
         (claims["iat"], claims["nbf"], claims["exp"]) = (json!(now), json!(now), json!(now + 600));
@@ -203,7 +215,7 @@ fn ignores_unsupported_keys_and_rejects_malformed_ones() {
 #[test]
 fn a_changed_token_and_a_password_are_refused() {
     let signer = Signer::p256();
-    let set = json!({"keys": [signer.published("a")]}).to_string();
+    let set = json!({"keys": [signer.public_jwk("a")]}).to_string();
     let keys = Keys::parse(&set).expect("a set");
     let header = json!({"alg": "ES256", "kid": "a"});
     let token = signer.token(&header, &claims());
@@ -213,9 +225,12 @@ fn a_changed_token_and_a_password_are_refused() {
     let (signed, _) = other.rsplit_once('.').expect("a token");
     let (_, signature) = token.rsplit_once('.').expect("a token");
     let forged = format!("{signed}.{signature}");
-    assert_eq!(checked(&keys, &forged), Err(TokenError::Signature));
+    assert_eq!(
+        verify_test_token(&keys, &forged),
+        Err(TokenError::Signature)
+    );
     for text in ["", "hunter2", "a.b.c", "..", &"x.".repeat(TOKEN_BYTES_MAX)] {
-        assert_eq!(checked(&keys, text), Err(TokenError::Malformed));
+        assert_eq!(verify_test_token(&keys, text), Err(TokenError::Malformed));
     }
 }
 
@@ -237,7 +252,7 @@ fn parses_only_complete_service_account_subjects() {
 #[test]
 fn rejects_excessive_token_lifetime() {
     let signer = Signer::p256();
-    let keys = Keys::parse(&json!({"keys": [signer.published("k")]}).to_string()).unwrap();
+    let keys = Keys::parse(&json!({"keys": [signer.public_jwk("k")]}).to_string()).unwrap();
     let too_long = Err(TokenError::TooLongLived(DAY));
     for (issued, expires, expected) in [
         (Some(NOW), NOW + DAY, Ok(SUBJECT.to_owned())),
@@ -249,6 +264,6 @@ fn rejects_excessive_token_lifetime() {
         let mut claims = claims();
         (claims["iat"], claims["exp"]) = (json!(issued), json!(expires));
         let token = signer.token(&json!({"alg": "ES256", "kid": "k"}), &claims);
-        assert_eq!(checked(&keys, &token), expected, "{claims}");
+        assert_eq!(verify_test_token(&keys, &token), expected, "{claims}");
     }
 }

@@ -15,36 +15,38 @@ use message::{EnhancedCode, Reply};
 use sasl::client::{Credentials, Exchange, MechanismSelection};
 use sasl::{Mechanism, Secret, line};
 
-use crate::client::meaning::FailureScope;
+use crate::client::classify::FailureScope;
 use crate::client::types::{Failure, Stage, Verdict};
-use crate::client::{NOISE_BYTES_SHOWN, Session, Step};
+use crate::client::{LOGGED_LINE_BYTES_MAX, Session, Step};
 use crate::limits;
 
 /// Maximum challenges per login, so that a host cannot stall the session. No mechanism needs more
 /// than three.
 const CHALLENGES_MAX: u32 = 8;
 
-/// Consecutive base64 characters that a reply must share with a response to count as quoting it.
+/// Minimum number of consecutive base64 characters that a server's reply must share with a sent
+/// SASL response to count as quoting it.
 const QUOTE_CHARS_MIN: usize = 8;
 /// Minimum length in bytes of a password that is redacted from replies. A shorter one would match
 /// inside ordinary words.
 const PASSWORD_BYTES_MIN: usize = 4;
-const HIDDEN: &str = "(hidden)";
+const REDACTED: &str = "(hidden)";
 
 /// A login that is in progress or has succeeded.
 #[derive(Debug)]
 pub(super) struct Login {
     mechanism: Mechanism,
-    /// What to try if the server refuses `mechanism`.
+    /// The mechanism to try if the server rejects `mechanism`.
     fallback: Option<Mechanism>,
     /// The permanent refusal of the first mechanism, while the fallback is in progress.
     refusal: Option<Failure>,
     exchange: Exchange,
     /// An initial response too long for the AUTH command. It is sent after the first challenge
     /// instead.
-    withheld: Option<Secret>,
+    deferred_initial_response: Option<Secret>,
     challenges: u32,
-    /// The responses so far, of both mechanisms, in base64.
+    /// The SASL responses sent so far, for the first and the fallback mechanism, in base64. Kept so
+    /// that they can be redacted from replies.
     sent: Vec<Secret>,
 }
 
@@ -70,13 +72,15 @@ impl Session {
         self.login = Some(login);
     }
 
-    /// The mechanism of the login. Meaningful once the session is ready for a transaction.
+    /// Returns the SASL mechanism used to log in. Meaningful only once the session is ready for a
+    /// transaction.
     pub fn login_mechanism(&self) -> Option<Mechanism> {
         self.login.as_ref().map(|login| login.mechanism)
     }
 
-    /// The first mechanism's refusal, if the session ends during the fallback. Some servers hang
-    /// up after a wrong password. Reported as a lost connection, that would be retried at once.
+    /// Takes the rejection of the first SASL mechanism, to report it if the session ends during the
+    /// fallback. Some servers disconnect after a wrong password. Reporting that as a lost
+    /// connection would cause an immediate retry.
     pub(super) fn take_login_refusal(&mut self) -> Option<Failure> {
         self.login.as_mut()?.refusal.take()
     }
@@ -103,7 +107,7 @@ impl Session {
             fallback: None,
             refusal: None,
             exchange,
-            withheld,
+            deferred_initial_response: withheld,
             challenges: 0,
             sent: sent.into_iter().collect(),
         }
@@ -140,7 +144,7 @@ impl Session {
                 "the next hop asks for one response after the other, and never ends the login";
             return self.fail_login(report::PROTOCOL, text.into());
         }
-        let response = match login.withheld.take() {
+        let response = match login.deferred_initial_response.take() {
             Some(initial) => Ok(initial),
             // Some servers send challenges in plain text. Treat those as empty; a mechanism that
             // needs the content fails.
@@ -166,10 +170,11 @@ impl Session {
         let code = reply.code;
         let text = redact_credentials(&reply.text, &login.sent, self.config.login.as_ref());
         let failure = self.failure_from_reply(reply.with_text(text), Stage::Auth);
-        // After 421 the server closes the connection.
+        // Do not try the fallback after a 421, because the server then closes the connection.
         let fallback = login.fallback.filter(|_| code != 421);
         let Some((mechanism, credentials)) = fallback.zip(self.config.login.clone()) else {
-            // Only 534 and 535 are about the credentials (RFC 4954 section 6).
+            // Report the first mechanism's rejection, unless this reply is 534 or 535, the only
+            // codes about the credentials (RFC 4954 section 6).
             let first = login.refusal.filter(|_| !matches!(code, 534 | 535));
             return self.end(first.unwrap_or(failure));
         };
@@ -230,7 +235,7 @@ fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credenti
         Credentials::Token { token, .. } => token.expose(),
     });
     let text = match secret.filter(|secret| secret.len() >= PASSWORD_BYTES_MIN) {
-        Some(secret) => text.replace(secret, HIDDEN),
+        Some(secret) => text.replace(secret, REDACTED),
         None => text.to_owned(),
     };
     let ends_word = |c: char| !(c.is_ascii_alphanumeric() || c == '+' || c == '/');
@@ -238,7 +243,7 @@ fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credenti
     for part in text.split_inclusive(ends_word) {
         let word = part.trim_end_matches(ends_word);
         shown.push_str(if is_quote(word.as_bytes()) {
-            HIDDEN
+            REDACTED
         } else {
             word
         });
@@ -258,7 +263,7 @@ fn describe_no_usable_mechanism(
             .into();
     }
     let usable = credentials.candidates(offered, MechanismSelection::Any);
-    let offered = &offered[..offered.floor_char_boundary(NOISE_BYTES_SHOWN)];
+    let offered = &offered[..offered.floor_char_boundary(LOGGED_LINE_BYTES_MAX)];
     if let (MechanismSelection::Only(only), Some(best)) = (selection, usable.first()) {
         return format!(
             "cannot log in with {only}: the next hop offers {offered}; set `auth.mechanism` to \

@@ -29,7 +29,7 @@ pub(super) struct ChunkBuffer {
 
 impl ChunkBuffer {
     fn push(&mut self, piece: Bytes) {
-        self.lines.pass(&piece);
+        self.lines.advance(&piece);
         self.size += piece.len();
         if !piece.is_empty() {
             self.pieces.push(piece);
@@ -66,7 +66,8 @@ impl Session {
         self.current.as_mut()?.chunks.as_mut()
     }
 
-    /// A piece of content, see `Answer::Body`.
+    /// Buffers the content from an `Answer::Body`, and sends a BDAT chunk once enough has
+    /// accumulated.
     pub(super) fn chunk_content(&mut self, bytes: Bytes, last: bool) {
         let Some(held) = self.chunk_buffer() else {
             return;
@@ -89,7 +90,7 @@ impl Session {
     fn send_chunk(&mut self, size: usize, pieces: Vec<Bytes>) {
         let _ = write!(self.output, "BDAT {size}\r\n");
         for piece in pieces {
-            if piece.len() > limits::GATHERED_CONTENT_BYTES_MAX {
+            if piece.len() > limits::COALESCED_CONTENT_BYTES_MAX {
                 self.flush();
                 self.pending.push_back(Output::Write(piece));
             } else {
@@ -103,7 +104,7 @@ impl Session {
     /// After the last content, waits for outstanding chunk replies and then asks to send LAST.
     fn await_chunks(&mut self) {
         if self.expected.is_empty() {
-            self.state = ClientState::AtDot;
+            self.state = ClientState::AwaitingDotConfirmation;
             self.deadline = self.now + self.config.timeouts.block;
             return self
                 .pending
@@ -113,7 +114,7 @@ impl Session {
         self.await_reply();
     }
 
-    /// The reply to a chunk that is not the last.
+    /// Handles the reply to a BDAT chunk other than the last.
     pub(super) fn chunk_reply(&mut self, reply: Reply) {
         if !reply.is_success() {
             // RFC 3030 section 2: send no further chunk. End the session, as for a rejection during
@@ -127,10 +128,12 @@ impl Session {
         }
     }
 
-    /// Returns whether the reply rejects the BDAT command rather than the message (RFC 5321 4.2.1,
-    /// x0z). This happens when a firewall or proxy forwards CHUNKING but does not understand BDAT.
-    /// It then reads content as commands, so the session ends and the message is deferred; the
-    /// driver may retry with DATA.
+    /// Returns whether the reply rejects the BDAT command itself rather than the message (a syntax
+    /// error code, RFC 5321 4.2.1).
+    ///
+    /// This happens when a firewall or proxy forwards CHUNKING but does not understand BDAT. The
+    /// proxy then reads content as commands, so the session ends and the message is deferred. The
+    /// caller may retry with DATA.
     pub(super) fn bdat_is_unknown(&mut self, step: Step, reply: &Reply) -> bool {
         matches!(step, Step::Chunk | Step::FinalDot)
             && matches!(reply.code, 500..=504)

@@ -1,14 +1,14 @@
-//! Converts replies into per-recipient outcomes. Classification is in `meaning`.
+//! Converts a next hop's replies into per-recipient outcomes.
 
 use message::code::report;
 use message::{EnhancedCode, Reply};
 
-use crate::client::meaning::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHop};
 use crate::client::types::{Failure, RecipientOutcome, Stage, Verdict};
 
 impl Stage {
     /// Returns a phrase for error messages that describes this stage, such as "after MAIL".
-    pub fn during(self) -> &'static str {
+    pub fn describe(self) -> &'static str {
         match self {
             Stage::Greeting => "before the greeting",
             Stage::Hello => "after EHLO",
@@ -26,10 +26,10 @@ impl Stage {
 }
 
 impl Verdict {
-    /// A 5xx reply about the message fails permanently (RFC 5321 4.2.1). Every other rejection is
-    /// retried.
-    fn from_rejection(reply: &Reply, about: FailureScope) -> Verdict {
-        match reply.is_permanent() && about == FailureScope::Message {
+    /// Returns the verdict for a rejection. A 5xx reply about the message fails permanently
+    /// (RFC 5321 4.2.1), and every other rejection is retried.
+    fn from_rejection(reply: &Reply, scope: FailureScope) -> Verdict {
+        match reply.is_permanent() && scope == FailureScope::Message {
             true => Verdict::Failed,
             false => Verdict::Deferred,
         }
@@ -56,20 +56,20 @@ impl Verdict {
 impl Failure {
     /// Builds a failure by classifying the next hop's reply.
     pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
-        let about = match reply.is_success() {
+        let scope = match reply.is_success() {
             true => FailureScope::Session,
             false => FailureScope::classify(&reply, stage, hop),
         };
-        Failure::with_scope(reply, stage, about)
+        Failure::with_scope(reply, stage, scope)
     }
 
     /// Builds a failure from a reply whose scope is already known.
-    pub(super) fn with_scope(reply: Reply, stage: Stage, about: FailureScope) -> Failure {
-        let verdict = Verdict::from_rejection(&reply, about);
+    pub(super) fn with_scope(reply: Reply, stage: Stage, scope: FailureScope) -> Failure {
+        let verdict = Verdict::from_rejection(&reply, scope);
         Failure {
             stage,
             verdict,
-            scope: about,
+            scope,
             enhanced: verdict.enhanced(&reply, stage),
             text: reply.text.replace('\n', " "),
             reply: Some(reply),

@@ -4,7 +4,7 @@
 use message::Reply;
 use message::code::report;
 
-use crate::client::meaning::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHop};
 use crate::client::types::{Failure, Output, RecipientOutcome, Stage, Tls, Verdict};
 use crate::client::{ClientState, Session, Step};
 use crate::extension::Extensions;
@@ -162,13 +162,14 @@ impl Session {
         };
         match step {
             Step::Mail if !reply.is_success() => {
-                current.decide_rest(&Failure::from_reply(reply, stage, hop).outcome(false));
+                current
+                    .set_remaining_outcomes(&Failure::from_reply(reply, stage, hop).outcome(false));
                 self.commands.clear();
             }
             Step::Mail => current.mail_accepted = true,
             Step::Rcpt(number) if reply.is_success() => current.accept(number),
             Step::Rcpt(number) => {
-                current.decide(
+                current.set_outcome(
                     number,
                     Failure::from_reply(reply, stage, hop).outcome(false),
                 );
@@ -180,9 +181,11 @@ impl Session {
                 // transaction known.
                 self.needs_reset = current.chunks.is_some() && !reply.is_success();
                 let outcome = final_outcome(&reply, stage, hop);
-                current.decide_rest(&outcome);
+                current.set_remaining_outcomes(&outcome);
             }
-            Step::FinalDotFor(number) => current.decide(number, final_outcome(&reply, stage, hop)),
+            Step::FinalDotFor(number) => {
+                current.set_outcome(number, final_outcome(&reply, stage, hop))
+            }
             _ => {}
         }
         self.advance_transaction(step);
@@ -202,7 +205,9 @@ impl Session {
                 self.expected.push_back(Step::LoneDot);
                 return self.await_reply();
             }
-            _ => current.decide_rest(&Failure::from_reply(reply, Stage::Data, hop).outcome(false)),
+            _ => current.set_remaining_outcomes(
+                &Failure::from_reply(reply, Stage::Data, hop).outcome(false),
+            ),
         }
         self.needs_reset = current.mail_accepted;
         self.advance_transaction(Step::Data);
@@ -213,7 +218,7 @@ impl Session {
         if !self.expected.is_empty() {
             return;
         }
-        let nobody = self
+        let no_recipients = self
             .current
             .as_ref()
             .is_some_and(|current| current.accepted().is_empty());
@@ -221,12 +226,12 @@ impl Session {
             && current.chunks.is_some()
         {
             // Unlike DATA, BDAT carries content, so send it only once a recipient is accepted.
-            if !nobody {
+            if !no_recipients {
                 return self.ask_content();
             }
             self.needs_reset = current.mail_accepted;
         }
-        if self.commands.front() == Some(&Step::Data) && nobody {
+        if self.commands.front() == Some(&Step::Data) && no_recipients {
             // Without PIPELINING, skip DATA when no recipient was accepted.
             self.commands.clear();
             self.needs_reset = matches!(step, Step::Rcpt(_));

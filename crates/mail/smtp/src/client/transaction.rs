@@ -5,7 +5,7 @@ use message::code::report;
 use message::{EnhancedCode, MessageDsn, Reply};
 
 use crate::client::chunks::ChunkBuffer;
-use crate::client::meaning::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHop};
 use crate::client::types::{
     Failure, Outcome, Output, Question, RecipientOutcome, Stage, Transaction, Verdict,
 };
@@ -18,7 +18,8 @@ use crate::limits;
 #[derive(Debug)]
 pub(super) struct ActiveTransaction {
     transaction: Transaction,
-    /// Outcome per recipient. `None` while the recipient is accepted or undecided.
+    /// The outcome of each recipient, or `None` while the outcome is still open (including after an
+    /// accepted RCPT).
     results: Vec<Option<RecipientOutcome>>,
     accepted: Vec<usize>,
     encoder: Encoder,
@@ -27,7 +28,7 @@ pub(super) struct ActiveTransaction {
     /// Whether MAIL was accepted. The next hop then holds a transaction until it ends or is reset.
     pub(super) mail_accepted: bool,
     /// Whether the final dot was sent, so that the next hop may have accepted the message.
-    past_dot: bool,
+    final_dot_sent: bool,
 }
 
 impl ActiveTransaction {
@@ -40,7 +41,7 @@ impl ActiveTransaction {
             encoder: Encoder::default(),
             chunks: None,
             mail_accepted: false,
-            past_dot: false,
+            final_dot_sent: false,
         }
     }
 
@@ -56,12 +57,12 @@ impl ActiveTransaction {
     }
 
     /// Records a recipient's outcome, unless it already has one.
-    pub(super) fn decide(&mut self, recipient: usize, outcome: RecipientOutcome) {
+    pub(super) fn set_outcome(&mut self, recipient: usize, outcome: RecipientOutcome) {
         self.results[recipient].get_or_insert(outcome);
     }
 
     /// Records `outcome` for all undecided recipients.
-    pub(super) fn decide_rest(&mut self, outcome: &RecipientOutcome) {
+    pub(super) fn set_remaining_outcomes(&mut self, outcome: &RecipientOutcome) {
         for result in &mut self.results {
             result.get_or_insert_with(|| outcome.clone());
         }
@@ -71,7 +72,9 @@ impl ActiveTransaction {
     /// Ends the transaction because the session failed. Without a reply after the final dot,
     /// delivery is ambiguous.
     pub(super) fn abort(mut self, failure: &Failure) -> Outcome {
-        self.decide_rest(&failure.outcome(self.past_dot && failure.reply.is_none()));
+        self.set_remaining_outcomes(
+            &failure.outcome(self.final_dot_sent && failure.reply.is_none()),
+        );
         self.into_outcome()
     }
 
@@ -116,8 +119,8 @@ impl Session {
         self.send_commands();
     }
 
-    /// Checks the message against the EHLO extensions. A failure is permanent, because a retry
-    /// would find the same.
+    /// Checks the message against the extensions that the next hop advertised. A failure is
+    /// permanent, because a retry would find the same extensions.
     fn check_preconditions(&self, transaction: &Transaction) -> Option<Failure> {
         let fail = |enhanced: EnhancedCode, text: &str| {
             let text = text.to_owned();
@@ -137,8 +140,8 @@ impl Session {
                 "the next hop does not offer SMTPUTF8, which an address of the message needs",
             );
         }
-        // 8-bit content is sent even without 8BITMIME or SMTPUTF8. The driver has converted what it
-        // can (RFC 6152 section 3), and hosts accept the rest in practice.
+        // 8-bit content is sent even without 8BITMIME or SMTPUTF8. The caller has already converted
+        // what it can (RFC 6152 section 3), and hosts accept the rest in practice.
         match self.extensions.size_max {
             Some(max) if transaction.size > max => {
                 let text = format!(
@@ -204,14 +207,14 @@ impl Session {
         }
     }
 
-    /// Asks the driver for content.
+    /// Asks the caller for the next piece of message content.
     pub(super) fn ask_content(&mut self) {
         self.state = ClientState::Content;
         self.deadline = self.now + self.config.timeouts.block;
         self.pending.push_back(Output::Ask(Question::Body));
     }
 
-    /// A piece of content, see `Answer::Body`.
+    /// Sends the content from an `Answer::Body`, dot-stuffed for DATA or as chunks for BDAT.
     pub(super) fn content(&mut self, bytes: Bytes, last: bool) {
         let Some(current) = &mut self.current else {
             return;
@@ -220,8 +223,10 @@ impl Session {
         if current.chunks.is_some() {
             return self.chunk_content(bytes, last);
         }
-        if bytes.len() > limits::GATHERED_CONTENT_BYTES_MAX && current.encoder.is_plain(&bytes) {
-            current.encoder.pass(&bytes);
+        if bytes.len() > limits::COALESCED_CONTENT_BYTES_MAX
+            && current.encoder.needs_no_stuffing(&bytes)
+        {
+            current.encoder.advance(&bytes);
             if !self.output.is_empty() {
                 self.pending
                     .push_back(Output::Write(Bytes::from(std::mem::take(&mut self.output))));
@@ -232,12 +237,12 @@ impl Session {
         }
         if last {
             current.encoder.finish_line(&mut self.output);
-            self.state = ClientState::AtDot;
+            self.state = ClientState::AwaitingDotConfirmation;
             return self
                 .pending
                 .push_back(Output::Ask(Question::ConfirmFinalDot));
         }
-        if self.output.len() > limits::GATHERED_CONTENT_BYTES_MAX {
+        if self.output.len() > limits::COALESCED_CONTENT_BYTES_MAX {
             self.flush();
         }
         self.pending.push_back(Output::Ask(Question::Body));
@@ -245,11 +250,11 @@ impl Session {
 
     /// Sends the final dot after `Answer::Proceed`. From here on the next hop may have accepted the
     /// message.
-    pub(super) fn final_dot(&mut self) {
+    pub(super) fn send_final_dot(&mut self) {
         let Some(current) = &mut self.current else {
             return;
         };
-        current.past_dot = true;
+        current.final_dot_sent = true;
         match self.config.lmtp {
             true => self.expected.extend(
                 current

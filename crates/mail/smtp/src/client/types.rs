@@ -6,7 +6,7 @@ use bytes::Bytes;
 use message::{EnhancedCode, Envelope, Host, Reply};
 use sasl::client::{Credentials, MechanismSelection};
 
-use crate::client::meaning::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHop};
 use crate::limits;
 
 /// Settings for one client connection.
@@ -25,15 +25,16 @@ pub struct Config {
     pub chunking: bool,
     /// Whether STARTTLS is used.
     pub tls: Tls,
-    /// Credentials for logging in before the first message. Sent only over TLS; the driver must
-    /// verify the certificate.
+    /// Credentials for logging in before the first message. They are sent only over TLS, and the
+    /// caller must verify the server's certificate.
     pub login: Option<Credentials>,
     /// Which mechanisms the login may use.
     pub mechanisms: MechanismSelection,
     /// Random login nonce, unique per connection. Printable ASCII without a comma.
     pub nonce: String,
-    /// This relay's loop marker. The session ends if the server presents it, because looped mail
-    /// would gain the permissions of the relay's own address.
+    /// The marker that this relay's own edge nodes put in their EHLO reply. The session ends if the
+    /// server presents it, because looped mail would gain the permissions of the relay's own
+    /// address.
     pub own_mark: Option<message::RelayMark>,
     /// How long each step may take.
     pub timeouts: Timeouts,
@@ -42,7 +43,7 @@ pub struct Config {
 /// Whether STARTTLS (RFC 3207) is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Tls {
-    /// Never.
+    /// Never use STARTTLS.
     #[default]
     Off,
     /// Use TLS if offered. Continue in plaintext if the next hop then rejects STARTTLS.
@@ -83,7 +84,8 @@ pub struct Timeouts {
     pub rcpt: Duration,
     /// Timeout for the reply to DATA.
     pub data: Duration,
-    /// Timeout for each block of content, from the driver's answer to the next question.
+    /// Timeout for sending each block of content, measured from the caller's answer to the next
+    /// request for content.
     pub block: Duration,
     /// Timeout for the reply to the final dot.
     pub final_dot: Duration,
@@ -116,20 +118,21 @@ pub struct Transaction {
     pub size: u64,
 }
 
-/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
-/// [`Output::Close`].
+/// An action for the caller that does the session's I/O. The caller calls `drain` until it gets
+/// [`Output::Wait`] or [`Output::Close`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum Output {
     /// Write these bytes to the connection.
     Write(Bytes),
-    /// Answer with [`super::Session::answer`], at any later time.
+    /// The session needs input from the caller, who may answer with [`super::Session::answer`] at
+    /// any later time.
     Ask(Question),
     /// The transaction's outcome. [`Question::Next`] or [`Output::Close`] follows.
     Done(Outcome),
     /// The session failed outside a transaction, so pending mail was not attempted.
     Broken(Failure),
     /// Start the TLS handshake, then report success with [`Answer::Secured`] or failure with
-    /// [`super::Session::connection_lost`]. The driver must discard any buffered plaintext input,
+    /// [`super::Session::connection_lost`]. The caller must discard any buffered plaintext input,
     /// as the session does.
     StartTls,
     /// Wait for input, an answer, or this deadline.
@@ -138,14 +141,14 @@ pub enum Output {
     Close,
 }
 
-/// A request from the client session to its driver.
+/// A request from the client session to the caller that does its I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Question {
     /// The session is ready for a transaction; answer [`Answer::Send`] or [`Answer::Quit`]. The
-    /// driver may leave this pending to keep the connection idle, and the peer may close it
+    /// caller may leave this pending to keep the connection idle, and the peer may close it
     /// meanwhile.
     Next,
-    /// The next piece of content: [`Answer::Body`] or [`Answer::Abort`].
+    /// Requests the next piece of content; answer [`Answer::Body`] or [`Answer::Abort`].
     Body,
     /// Asks for permission to send the final dot. After [`Answer::Proceed`] the next hop may accept
     /// the message, so record that first. [`Answer::Abort`] closes without the dot. With BDAT, the
@@ -153,7 +156,7 @@ pub enum Question {
     ConfirmFinalDot,
 }
 
-/// The driver's response to the client session.
+/// The caller's response to a request from the client session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
     /// Answers [`Question::Next`] by starting a transaction.
@@ -188,8 +191,8 @@ pub struct Outcome {
 pub struct RecipientOutcome {
     /// Whether the recipient was delivered, deferred or failed.
     pub verdict: Verdict,
-    /// What a rejection applies to. Without a reply, this is the session, or the message if it was
-    /// not attempted.
+    /// What a rejection applies to. If there was no reply, the scope is the session, or the message
+    /// if sending it was not attempted.
     pub scope: FailureScope,
     /// The next hop's reply, or `None` if there was none or the command was not sent.
     pub reply: Option<Reply>,
@@ -233,7 +236,7 @@ pub enum Stage {
     Rcpt,
     /// DATA, until its 354.
     Data,
-    /// Content.
+    /// While the message content is being sent.
     Body,
     /// After the final dot.
     FinalDot,

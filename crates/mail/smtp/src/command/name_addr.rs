@@ -1,5 +1,5 @@
-//! Paths written like an address in a header field: `<Shop <a@b.example>>`. Applications with one
-//! setting for their sender put all of it between the angle brackets of MAIL and RCPT.
+//! Parses MAIL and RCPT paths that are written like header addresses: `<Shop <a@b.example>>`.
+//! Applications with a single sender setting put its whole value between the angle brackets.
 
 /// Splits the argument of MAIL or RCPT into the address and the parameters. Drops display names,
 /// comments and extra angle brackets.
@@ -58,7 +58,7 @@ mod tests {
 
     use crate::command::{Command, CommandError};
 
-    fn relayed(line: impl AsRef<[u8]>) -> Result<String, CommandError> {
+    fn parse_relayed_line(line: impl AsRef<[u8]>) -> Result<String, CommandError> {
         let ours = Host::parse("mx.example.org").unwrap();
         Command::parse_relayed(line.as_ref(), &ours, false).map(|command| command.to_string())
     }
@@ -91,7 +91,7 @@ mod tests {
                 ("RCPT TO", " ORCPT=rfc822;<e@f.example>"),
             ] {
                 let expected = format!("{command}:<a@b.example>{parameter}");
-                let parsed = relayed(format!("{command}:{path}{parameter}"));
+                let parsed = parse_relayed_line(format!("{command}:{path}{parameter}"));
                 assert_eq!(parsed, Ok(expected), "{path}");
             }
         }
@@ -100,7 +100,7 @@ mod tests {
             (b"RCPT TO:<M\xfcller <a@b>>", "RCPT TO:<a@b>"),
             (b"RCPT TO:<X <\"a> (b\"@c>>", "RCPT TO:<\"a> (b\"@c>"),
         ] {
-            assert_eq!(relayed(line).as_deref(), Ok(expected));
+            assert_eq!(parse_relayed_line(line).as_deref(), Ok(expected));
         }
     }
 
@@ -119,18 +119,27 @@ mod tests {
             "<a@b.example> <c@d.example>",
             "<a@b.example> (x NOTIFY=NEVER",
         ] {
-            assert!(relayed(format!("MAIL FROM:{path}")).is_err(), "{path}");
-            assert!(relayed(format!("RCPT TO:{path}")).is_err(), "{path}");
+            assert!(
+                parse_relayed_line(format!("MAIL FROM:{path}")).is_err(),
+                "{path}"
+            );
+            assert!(
+                parse_relayed_line(format!("RCPT TO:{path}")).is_err(),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn only_the_local_part_needs_smtputf8() {
         for command in ["MAIL FROM", "RCPT TO"] {
-            let parsed = relayed(format!("{command}:<a@B\u{fc}cher.example>"));
+            let parsed = parse_relayed_line(format!("{command}:<a@B\u{fc}cher.example>"));
             assert_eq!(parsed, Ok(format!("{command}:<a@xn--bcher-kva.example>")));
         }
         let needed = CommandError::BadRecipient(AddressError::NotAscii);
-        assert_eq!(relayed("RCPT TO:<\u{fc}@b.example>"), Err(needed));
+        assert_eq!(
+            parse_relayed_line("RCPT TO:<\u{fc}@b.example>"),
+            Err(needed)
+        );
     }
 }

@@ -95,7 +95,8 @@ impl MailParameters {
                 value.ok_or(CommandError::BadArguments)?;
                 5
             } else if keyword.eq_ignore_ascii_case(MT_PRIORITY) {
-                // RFC 6710 section 4.1: a second one gets the same reply as a bad value.
+                // RFC 6710 section 4.1: a repeated MT-PRIORITY parameter gets the same reply as an
+                // invalid value.
                 let first = value.filter(|_| parameters.priority.is_none());
                 let priority = first.and_then(parse_priority);
                 parameters.priority = Some(priority.ok_or(CommandError::BadPriority)?);
@@ -111,7 +112,8 @@ impl MailParameters {
     }
 }
 
-/// RFC 6710 section 7: one digit, with a minus sign only before 1 to 9.
+/// Parses an MT-PRIORITY value: one digit, with a minus sign allowed only before 1 to 9 (RFC 6710
+/// section 7).
 fn parse_priority(value: &str) -> Option<i8> {
     match value.as_bytes() {
         [b'0'..=b'9'] | [b'-', b'1'..=b'9'] => value.parse().ok(),

@@ -39,7 +39,7 @@ impl Session {
     }
 
     /// Returns the mechanism in use while [`Question::Login`] is pending.
-    pub fn login_with(&self) -> Option<Mechanism> {
+    pub fn pending_login_mechanism(&self) -> Option<Mechanism> {
         match &self.state {
             ServerState::AwaitingDecision(PendingCommand::Login(login)) => {
                 Some(login.exchange.mechanism())
@@ -104,7 +104,7 @@ impl Session {
         });
         match initial.map(Secret::expose) {
             None => {
-                let opening = login.exchange.opening();
+                let opening = login.exchange.initial_challenge();
                 self.challenge(login, &opening);
             }
             // `=` encodes an empty initial response.
@@ -156,7 +156,8 @@ impl Session {
             }
             Step::Accepted => {
                 self.authenticated = true;
-                // An authenticated client is a submitter.
+                // An authenticated client may relay, so accept and normalize its nonstandard line
+                // endings.
                 self.enable_line_normalization();
                 self.queue_reply(&Reply::auth_ok());
             }

@@ -31,9 +31,10 @@ pub(super) struct Chunk {
 pub(super) struct BdatState {
     current: Chunk,
     /// Bytes of the current chunk not yet received.
-    left: u64,
-    /// Line ends are repaired for every client, because none of them can end a counted chunk.
-    repairs: LineEndingNormalizer,
+    remaining_bytes: u64,
+    /// Normalizes line endings. With BDAT this is safe for every client, because no line ending can
+    /// end a length-prefixed chunk.
+    normalizer: LineEndingNormalizer,
     /// Set if the message was rejected before the current chunk, which is then discarded.
     dropped: Option<RejectionSource>,
 }
@@ -43,7 +44,7 @@ pub(super) struct BdatState {
 enum RejectionSource {
     /// The session itself rejected the chunk.
     Session,
-    /// The driver already knows of the rejection.
+    /// The rejection needs no logging, because the caller decided it or already knows its cause.
     Known,
     /// An earlier chunk was rejected. This one was already in flight, so it is not another error.
     /// It gets the same reply, so that a client that reads only the last reply does not mistake a
@@ -59,7 +60,7 @@ pub(super) fn is_bdat(line: &[u8]) -> bool {
 }
 
 impl Chunk {
-    /// `"BDAT" SP chunk-size [ SP "LAST" ]`.
+    /// Parses a BDAT command line: `"BDAT" SP chunk-size [ SP "LAST" ]`.
     fn parse(line: &[u8]) -> Option<Chunk> {
         let mut words = str::from_utf8(line).ok()?.split_ascii_whitespace().skip(1);
         let digits = words.next()?;
@@ -138,20 +139,20 @@ impl Session {
         content.refused = reply;
         content.chunks = Some(BdatState {
             current: chunk,
-            left: chunk.size,
-            repairs: LineEndingNormalizer::for_bdat(),
+            remaining_bytes: chunk.size,
+            normalizer: LineEndingNormalizer::for_bdat(),
             dropped,
         });
         self.read_chunk(content, chunk);
     }
 
     fn read_chunk(&mut self, mut content: Box<Content>, chunk: Chunk) {
-        content.heard(self.now);
+        content.record_input(self.now);
         if let Some(chunks) = &mut content.chunks {
-            (chunks.current, chunks.left) = (chunk, chunk.size);
+            (chunks.current, chunks.remaining_bytes) = (chunk, chunk.size);
         }
         self.state = ServerState::Content(content);
-        // An empty chunk waits for no input.
+        // Process the chunk now, because an empty chunk is complete without further input.
         self.step_chunk();
     }
 
@@ -163,10 +164,10 @@ impl Session {
         let Some(chunks) = &mut content.chunks else {
             return;
         };
-        let count = chunks.left.min(self.input.len() as u64);
+        let count = chunks.remaining_bytes.min(self.input.len() as u64);
         let sent = self.input.split_to(count as usize);
-        chunks.left -= count;
-        let (complete, last) = (chunks.left == 0, chunks.current.last);
+        chunks.remaining_bytes -= count;
+        let (complete, last) = (chunks.remaining_bytes == 0, chunks.current.last);
         if chunks.dropped.is_some() {
             content.discard(sent.len());
         } else {
@@ -192,7 +193,7 @@ impl Session {
             return;
         };
         if let Some(chunks) = &mut content.chunks {
-            let mut piece = chunks.repairs.run(sent);
+            let mut piece = chunks.normalizer.run(sent);
             self.decode(&mut piece);
         }
     }
@@ -204,7 +205,7 @@ impl Session {
             return;
         };
         let chunks = content.chunks.as_ref();
-        if chunks.is_some_and(|chunks| chunks.repairs.is_within_line()) {
+        if chunks.is_some_and(|chunks| chunks.normalizer.is_within_line()) {
             self.chunk_content(Bytes::from_static(b"\r\n"));
         }
     }

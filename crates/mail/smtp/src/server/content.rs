@@ -26,7 +26,8 @@ pub(super) struct Content {
     eight_bit: bool,
     /// Size in bytes without dot-stuffing, including discarded bytes.
     size: u64,
-    /// Bytes of BDAT chunks before repair. `size` does not grow during a run of carriage returns.
+    /// Total bytes of BDAT chunks before line endings are normalized. Counted separately because
+    /// `size` does not grow during a run of carriage returns.
     pub(super) chunk_bytes: u64,
     /// The rejection to send at the end of the message. Further content is discarded but still
     /// measured, so that the reason depends on the whole message and not on packet boundaries.
@@ -54,7 +55,7 @@ impl Content {
     }
 
     /// Records that input arrived.
-    pub(super) fn heard(&mut self, now: Instant) {
+    pub(super) fn record_input(&mut self, now: Instant) {
         self.last_input = now;
     }
 
@@ -121,23 +122,23 @@ impl Session {
             return true;
         }
         let sent = std::mem::take(&mut self.input);
-        let mut input = match &mut self.submitter {
+        let mut input = match &mut self.normalizer {
             Some(ends) => ends.run(sent.clone()),
             None => sent.clone(),
         };
         let Some(ended) = self.decode(&mut input) else {
             return true;
         };
-        self.input = match &mut self.submitter {
+        self.input = match &mut self.normalizer {
             Some(ends) if ended => ends.recover_unused_input(&sent, &input),
             _ => input,
         };
-        self.content_so_far(ended);
+        self.handle_content_progress(ended);
         true
     }
 
-    /// Checks content and passes it to the driver. Returns whether the final dot was reached, or
-    /// `None` if the session has ended.
+    /// Checks content against the limits and passes it to the caller. Returns whether the final dot
+    /// was reached, or `None` if the session has ended.
     pub(super) fn decode(&mut self, input: &mut Bytes) -> Option<bool> {
         let ServerState::Content(content) = &mut self.state else {
             return None;
@@ -165,13 +166,14 @@ impl Session {
             pending.push_back(Output::Body(piece));
         });
         let Ok(ended) = ended else {
-            // Nothing that follows can be trusted to be a command.
+            // Close the session after a bare CR or LF, because the input that follows cannot be
+            // trusted to be commands.
             self.pending.truncate(before);
             self.refuse_and_close(Reply::bare_line_ending());
             return None;
         };
         let was_refused = content.refused.is_some();
-        content.refused = content.check(&self.config, self.submitter.is_some());
+        content.refused = content.check(&self.config, self.normalizer.is_some());
         if content.refused.is_some() && !was_refused {
             self.pending.truncate(before);
             self.abort_transaction();
@@ -179,7 +181,7 @@ impl Session {
         Some(ended)
     }
 
-    fn content_so_far(&mut self, ended: bool) {
+    fn handle_content_progress(&mut self, ended: bool) {
         let ServerState::Content(content) = &mut self.state else {
             return;
         };
@@ -217,7 +219,7 @@ impl Session {
         })));
     }
 
-    /// Handles the driver's answer to a commit, which always ends the transaction. The state has
+    /// Handles the caller's answer to a commit, which always ends the transaction. The state has
     /// been reset to `Command`.
     pub(super) fn commit_answered(&mut self, answer: Answer) {
         self.envelope = None;

@@ -1,5 +1,5 @@
-//! Records the session's own rejections for the driver's log. Rejections decided by the driver are
-//! not included.
+//! Records the rejections that the server session decides itself, so that its caller can log them.
+//! Rejections decided by the caller are not included.
 
 use message::Reply;
 use sasl::Mechanism;
@@ -7,7 +7,7 @@ use sasl::Mechanism;
 use crate::server::Session;
 
 /// Maximum bytes of a rejected command that are logged.
-const COMMAND_BYTES_SHOWN: usize = 200;
+const LOGGED_COMMAND_BYTES_MAX: usize = 200;
 
 /// A rejection that the session decided itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ pub struct Rejection {
 
 impl Session {
     /// Takes the rejections recorded since the last call. Call this after each `drain`.
-    pub fn refused(&mut self) -> Vec<Rejection> {
+    pub fn take_rejections(&mut self) -> Vec<Rejection> {
         std::mem::take(&mut self.refused)
     }
 
@@ -58,7 +58,7 @@ pub(super) fn loggable_command(line: &[u8]) -> String {
     if !is_verb || !verbs.iter().any(|known| known.eq_ignore_ascii_case(verb)) {
         return String::new();
     }
-    let line = &line[..line.len().min(COMMAND_BYTES_SHOWN)];
+    let line = &line[..line.len().min(LOGGED_COMMAND_BYTES_MAX)];
     let text = String::from_utf8_lossy(line);
     text.trim_end()
         .chars()

@@ -34,10 +34,11 @@ pub struct Config {
     pub timeout: Duration,
     /// Minimum average content rate in bytes per second, after [`limits::CONTENT_GRACE`].
     pub content_rate_min: u64,
-    /// Whether input before the greeting ends the session. A driver that wants to catch early
-    /// talkers delays its answer to [`Question::Connect`] and feeds what comes meanwhile.
+    /// Whether input before the greeting ends the session. To detect such clients, the caller
+    /// delays its answer to [`Question::Connect`] and feeds any input that arrives meanwhile.
     pub refuse_early_talkers: bool,
-    /// Whether STARTTLS is offered; over TLS it never is.
+    /// Whether STARTTLS is offered or required. It is never offered on a connection that already
+    /// uses TLS.
     pub starttls: StartTls,
     /// How clients may log in.
     pub auth: AuthOffer,
@@ -94,20 +95,20 @@ impl Config {
     }
 }
 
-/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
-/// [`Output::Close`].
+/// An action for the caller that does the session's I/O. The caller calls `drain` until it gets
+/// [`Output::Wait`] or [`Output::Close`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum Output {
     /// Write these bytes to the connection.
     Write(Bytes),
-    /// Answer with [`super::Session::answer`].
+    /// The session needs a decision, which the caller passes to [`super::Session::answer`].
     Ask(Question),
     /// Content of the message, in order, without dot-stuffing; the final line keeps its CRLF.
     Body(Bytes),
     /// The transaction ended without a commit. Discard its content and state.
     Forget,
     /// Start the TLS handshake, then report success with [`Answer::Secured`]. Like the session, the
-    /// driver must discard buffered plaintext input and any earlier login. A failed handshake ends
+    /// caller must discard buffered plaintext input and any earlier login. A failed handshake ends
     /// the connection.
     StartTls,
     /// Wait for input, an answer, or this deadline.
@@ -116,7 +117,7 @@ pub enum Output {
     Close,
 }
 
-/// A decision that the server session needs from its driver.
+/// A decision that the server session needs from the caller that does its I/O.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Question {
     /// Whether to accept the connection. A 421 rejection closes it; any other allows only QUIT
@@ -150,8 +151,8 @@ pub struct MailCommand {
     pub smtputf8: bool,
     /// RET and ENVID (RFC 3461).
     pub dsn: MessageDsn,
-    /// MT-PRIORITY as asked for (RFC 6710), -9 to 9. Any client may ask; the driver decides what it
-    /// gets.
+    /// The requested MT-PRIORITY (RFC 6710), from -9 to 9. Any client may request one; the caller
+    /// decides which priority applies.
     pub priority: Option<i8>,
 }
 
@@ -168,7 +169,7 @@ pub struct Commit {
     pub header: HeaderSummary,
 }
 
-/// The driver's response or instruction to the server session.
+/// The caller's response or instruction to the server session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
     /// Accepts any question except [`Question::Commit`] and [`Login::Verifiers`].

@@ -1,4 +1,5 @@
-//! The verb table (RFC 5321 section 4.1.1, order of commands 4.1.4).
+//! Dispatches and handles SMTP commands (RFC 5321 section 4.1.1), enforcing their order (section
+//! 4.1.4).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ impl Session {
             .envelope
             .as_ref()
             .is_some_and(|envelope| envelope.smtputf8);
-        let command = match self.submitter {
+        let command = match self.normalizer {
             _ if self.may_relay() => Command::parse_relayed(line, &self.config.host, smtputf8),
             Some(_) => Command::parse_submitted(line, &self.config.host, smtputf8),
             None => Command::parse(line, &self.config.host, smtputf8),
@@ -89,7 +90,8 @@ impl Session {
         }
     }
 
-    /// RFC 5321 4.1.4: EHLO in the middle of a session resets as RSET does.
+    /// Handles EHLO or HELO. In the middle of a session, either resets the transaction as RSET does
+    /// (RFC 5321 4.1.4).
     fn hello(&mut self, name: String, extended: bool) {
         self.abort_transaction();
         let greeted = match &self.config.mark {
@@ -131,7 +133,7 @@ impl Session {
         // RFC 3207 section 4: STARTTLS must end a pipelined group. Any plaintext after it is
         // injected or not SMTP.
         self.input.clear();
-        self.state = ServerState::Securing;
+        self.state = ServerState::TlsHandshake;
         self.pending.push_back(Output::StartTls);
     }
 
@@ -145,7 +147,7 @@ impl Session {
         self.hello = None;
         self.authenticated = false;
         // Reset the normalizer, which may hold part of a plaintext line.
-        self.submitter = self.lenient.then(LineEndingNormalizer::default);
+        self.normalizer = self.lenient.then(LineEndingNormalizer::default);
     }
 
     /// Replies to a non-mail command, and counts it toward the limit for such commands.
@@ -165,7 +167,7 @@ impl Session {
         if let Some(reply) = self.login_required_reply() {
             return self.refuse(reply);
         }
-        if !command.dsn.is_empty() && self.withholds_dsn() {
+        if !command.dsn.is_empty() && self.is_dsn_disabled() {
             return self.refuse(Reply::unknown_parameter());
         }
         if command.priority.is_some()
@@ -198,7 +200,7 @@ impl Session {
         );
     }
 
-    fn withholds_dsn(&self) -> bool {
+    fn is_dsn_disabled(&self) -> bool {
         self.config.disabled_extensions.contains(&"DSN")
     }
 
@@ -206,11 +208,11 @@ impl Session {
         let Some(envelope) = self.envelope.as_ref().filter(|_| !self.awaits_chunk()) else {
             return self.refuse(Reply::bad_sequence());
         };
-        if !dsn.is_empty() && self.withholds_dsn() {
+        if !dsn.is_empty() && self.is_dsn_disabled() {
             return self.refuse(Reply::unknown_parameter());
         }
-        // Check before the limit, because after a 452 the client would send this recipient a second
-        // copy.
+        // Check for a repeated recipient before the recipient limit. After a 452 the client would
+        // send that recipient a second copy.
         if let Some(first) = envelope.recipients.iter().position(|one| *one == mailbox) {
             return self.repeated_rcpt(first, &dsn);
         }
@@ -222,7 +224,8 @@ impl Session {
         self.ask(PendingCommand::Rcpt(mailbox, dsn), question);
     }
 
-    /// RCPT names the accepted recipient at position `first` again, who still gets one copy.
+    /// Handles a RCPT that repeats the accepted recipient at index `first`. The DSN parameters are
+    /// merged, and the recipient still gets one copy.
     fn repeated_rcpt(&mut self, first: usize, dsn: &RecipientDsn) {
         if let Some(envelope) = &mut self.envelope {
             let mut merged = envelope.recipient_dsn.remove(&first).unwrap_or_default();
@@ -257,9 +260,9 @@ impl Session {
         self.pending.push_back(Output::Ask(question));
     }
 
-    /// Handles the driver's decision on a command. The state has been reset to `Command`.
-    pub(super) fn handle_decision(&mut self, asked: PendingCommand, answer: Answer) {
-        match (asked, answer) {
+    /// Handles the caller's decision on a command. The state has been reset to `Command`.
+    pub(super) fn handle_decision(&mut self, pending_command: PendingCommand, answer: Answer) {
+        match (pending_command, answer) {
             (PendingCommand::Login(login), answer) => self.login_answered(login, answer),
             (PendingCommand::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
             (_, Answer::Refuse(reply)) => self.send_rejection(reply),

@@ -6,13 +6,13 @@ use proptest::test_runner::RngSeed;
 use smtp::dot::Encoder;
 use smtp::limits::{DISCARDED_BYTES_MAX, TEXT_LINE_BYTES_MAX};
 
-use crate::smuggling::{play, submit};
+use crate::smuggling::{run_trusted, run_untrusted};
 
 const HELLO: &[u8] = b"EHLO c\r\n";
 const ENVELOPE: &[u8] = b"MAIL FROM:<a@example.com>\r\nRCPT TO:<b@example.org>\r\n";
 
 /// Builds a transaction with chunks of the given sizes, and a LAST chunk with the rest.
-fn by_bdat(mut content: &[u8], sizes: &[usize]) -> Vec<u8> {
+fn bdat_transaction(mut content: &[u8], sizes: &[usize]) -> Vec<u8> {
     let mut wire = ENVELOPE.to_vec();
     for size in sizes {
         let (chunk, rest) = content.split_at(content.len().min(*size));
@@ -23,7 +23,7 @@ fn by_bdat(mut content: &[u8], sizes: &[usize]) -> Vec<u8> {
     [&wire, last.as_bytes(), content].concat()
 }
 
-fn by_data(content: &[u8]) -> Vec<u8> {
+fn data_transaction(content: &[u8]) -> Vec<u8> {
     let mut wire = [ENVELOPE, b"DATA\r\n"].concat();
     let mut encoder = Encoder::default();
     encoder.write(content, &mut wire);
@@ -44,19 +44,19 @@ proptest! {
     })]
 
     #[test]
-    fn data_and_bdat_bring_the_same_content(
+    fn data_and_bdat_deliver_identical_content(
         content in text(&["\r\n", "\r\n", ".", "x", "QUIT", "BDAT 2 LAST", "h: é"]),
         sizes in vec(0..9_usize, 0..5),
         piece in 1..200_usize,
     ) {
-        let (bdat, data) = (by_bdat(&content, &sizes), by_data(&content));
+        let (bdat, data) = (bdat_transaction(&content, &sizes), data_transaction(&content));
         let wire = [HELLO, &bdat, &data, &bdat].concat();
         let mut expected = content.clone();
         if !content.is_empty() && !content.ends_with(b"\r\n") {
             expected.extend(b"\r\n");
         }
-        prop_assert_eq!(play(&wire, piece).1, vec![expected.clone(); 3]);
-        prop_assert_eq!(submit(&wire, piece).1, vec![expected; 3]);
+        prop_assert_eq!(run_untrusted(&wire, piece).1, vec![expected.clone(); 3]);
+        prop_assert_eq!(run_trusted(&wire, piece).1, vec![expected; 3]);
     }
 
     /// The stored message has only CRLF, so every next hop sees exactly one message.
@@ -66,12 +66,12 @@ proptest! {
         sizes in vec(0..9_usize, 0..5),
         piece in 1..200_usize,
     ) {
-        let (_, commits) = play(&[HELLO, &by_bdat(&content, &sizes)].concat(), piece);
+        let (_, commits) = run_untrusted(&[HELLO, &bdat_transaction(&content, &sizes)].concat(), piece);
         prop_assert_eq!(commits.len(), 1);
-        prop_assert_eq!(&play(&[HELLO, &by_bdat(&content, &[])].concat(), 4096).1, &commits);
+        prop_assert_eq!(&run_untrusted(&[HELLO, &bdat_transaction(&content, &[])].concat(), 4096).1, &commits);
         let (sent, stored) = (String::from_utf8_lossy(&content), String::from_utf8_lossy(&commits[0]));
         prop_assert_eq!(stored.replace("\r\n", "").replace(' ', ""), sent.replace(['\r', '\n'], ""));
-        prop_assert_eq!(&play(&[HELLO, &by_data(&commits[0])].concat(), piece).1, &commits);
+        prop_assert_eq!(&run_untrusted(&[HELLO, &data_transaction(&commits[0])].concat(), piece).1, &commits);
     }
 
     /// Normalizing changes the length of content, including DATA content in the same packet, but
@@ -83,8 +83,8 @@ proptest! {
         piece in 1..400_usize,
     ) {
         let content = [&content[..], b"end\r\n"].concat();
-        let (bdat, data) = (by_bdat(&content, &sizes), by_data(&content));
-        let (replies, commits) = submit(&[HELLO, &data, &bdat, &data, &bdat, b"QUIT\n"].concat(), piece);
+        let (bdat, data) = (bdat_transaction(&content, &sizes), data_transaction(&content));
+        let (replies, commits) = run_trusted(&[HELLO, &data, &bdat, &data, &bdat, b"QUIT\n"].concat(), piece);
         prop_assert_eq!(&commits, &vec![commits[0].clone(); 4]);
         prop_assert!(!replies.contains("\r\n5") && replies.ends_with("closing connection\r\n"), "{}", replies);
     }
@@ -96,8 +96,8 @@ fn a_line_is_measured_across_chunks() {
         (TEXT_LINE_BYTES_MAX, true),
         (TEXT_LINE_BYTES_MAX + 1, false),
     ] {
-        let wire = [HELLO, &by_bdat(&vec![b'x'; length], &[40_000])].concat();
-        let (replies, commits) = play(&wire, 4096);
+        let wire = [HELLO, &bdat_transaction(&vec![b'x'; length], &[40_000])].concat();
+        let (replies, commits) = run_untrusted(&wire, 4096);
         assert_eq!(commits.len(), usize::from(taken));
         assert_eq!(replies.ends_with("text line too long\r\n"), !taken);
     }
@@ -107,7 +107,7 @@ fn a_line_is_measured_across_chunks() {
 fn discarding_a_rejected_chunk_is_bounded() {
     let mut wire = [HELLO, b"BDAT 18446744073709551615\r\n"].concat();
     wire.resize(wire.len() + DISCARDED_BYTES_MAX as usize + 1, b'x');
-    let (replies, _) = play(&wire, 1 << 20);
+    let (replies, _) = run_untrusted(&wire, 1 << 20);
     assert!(
         replies.ends_with("bad sequence of commands\r\n"),
         "{replies}"
@@ -116,7 +116,8 @@ fn discarding_a_rejected_chunk_is_bounded() {
 
 #[test]
 fn empty_chunks_are_limited() {
-    let (replies, commits) = play(&[HELLO, &by_bdat(b"", &[0; 200])].concat(), 4096);
+    let (replies, commits) =
+        run_untrusted(&[HELLO, &bdat_transaction(b"", &[0; 200])].concat(), 4096);
     assert!(commits.is_empty() && replies.ends_with("too many errors\r\n"));
 }
 
@@ -132,7 +133,7 @@ fn invalid_bdat_arguments_close_the_session() {
         b"BDAT 18446744073709551616",
     ];
     for line in lines {
-        let (replies, _) = play(&[HELLO, ENVELOPE, line, b"\r\nNOOP\r\n"].concat(), 4096);
+        let (replies, _) = run_untrusted(&[HELLO, ENVELOPE, line, b"\r\nNOOP\r\n"].concat(), 4096);
         let last = replies.lines().last().unwrap();
         assert!(last.starts_with("501 5.5.4 BDAT"), "{replies}");
     }

@@ -11,7 +11,7 @@ use smtp::client::{
     Answer, Config, Outcome, Output, Question, RecipientOutcome, Session, Tls, Transaction,
 };
 
-use crate::common::{ScriptedSession, play_all, unescaped, written};
+use crate::common::{ScriptedSession, push_written_lines, run_all_scripts, unescaped};
 
 struct Client {
     session: Session,
@@ -45,11 +45,11 @@ fn transaction(text: &str) -> Transaction {
             "dsn" => {
                 envelope.dsn.envid = "order+2B7".into();
                 envelope.dsn.returned = Some(message::ReturnContent::Header);
-                let wishes = message::RecipientDsn {
+                let recipient_dsn = message::RecipientDsn {
                     notify: message::Notify::parse("SUCCESS,FAILURE"),
                     original: "rfc822;b@old.example".into(),
                 };
-                envelope.recipient_dsn.insert(0, wishes);
+                envelope.recipient_dsn.insert(0, recipient_dsn);
             }
             _ => size = word.strip_prefix("size=").unwrap().parse().unwrap(),
         }
@@ -57,7 +57,7 @@ fn transaction(text: &str) -> Transaction {
     Transaction { envelope, size }
 }
 
-fn show(outcome: &RecipientOutcome) -> String {
+fn format_outcome(outcome: &RecipientOutcome) -> String {
     let code = outcome
         .reply
         .as_ref()
@@ -148,7 +148,7 @@ impl ScriptedSession for Client {
         }
         loop {
             match self.session.drain() {
-                Output::Write(bytes) => written('C', &bytes, events),
+                Output::Write(bytes) => push_written_lines('C', &bytes, events),
                 Output::Ask(Question::Next) => events.push("ask: next".into()),
                 Output::Ask(Question::Body) => events.push("ask: body".into()),
                 Output::Ask(Question::ConfirmFinalDot) => events.push("ask: past dot".into()),
@@ -156,7 +156,7 @@ impl ScriptedSession for Client {
                     events.extend(
                         recipients
                             .iter()
-                            .map(|outcome| format!("done: {}", show(outcome))),
+                            .map(|outcome| format!("done: {}", format_outcome(outcome))),
                     );
                 }
                 Output::Broken(failure) => events.push(format!("broken: {failure:?}")),
@@ -212,7 +212,7 @@ fn bdat_timeout_is_not_a_pipelining_failure() {
         }
     };
     assert_eq!(
-        show(&outcome.recipients[0]),
+        format_outcome(&outcome.recipients[0]),
         "Deferred Body no reply 4.4.2 timed out while content was sent"
     );
     assert!(!session.pipelining_failed());
@@ -220,7 +220,7 @@ fn bdat_timeout_is_not_a_pipelining_failure() {
 
 #[test]
 fn client_scripts_match_expected_output() {
-    play_all("client", |now| {
+    run_all_scripts("client", |now| {
         let config = Arc::new(Config::new(Host::parse("relay.example.org").unwrap()));
         let session = Session::new(config, now);
         Box::new(Client {

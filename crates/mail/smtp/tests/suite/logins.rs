@@ -100,7 +100,8 @@ fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool)
 
 #[test]
 fn client_and_server_interoperate_for_each_mechanism() {
-    // A very long token is sent on its own line.
+    // The 4,000-byte wrong secret also covers an initial response that is too long for the AUTH
+    // command and is sent on its own line.
     for mechanism in Mechanism::ALL {
         assert_eq!(log_in(mechanism, SECRET), (None, true), "{mechanism}");
         for wrong in ["hunter3".to_owned(), "x".repeat(4000)] {
@@ -169,7 +170,7 @@ proptest! {
         let mut pieces = input.chunks(piece);
         loop {
             let output = session.drain();
-            let refused = session.refused();
+            let refused = session.take_rejections();
             shown += &format!("{session:?} {refused:?}\n");
             match output {
                 server::Output::Ask(server::Question::Login(_)) => {
@@ -186,7 +187,8 @@ proptest! {
                 other => prop_assert!(false, "{other:?}"),
             }
         }
-        // The secret in plain text, and in base64 at each alignment.
+        // Check that the debug output contains the secret neither in plain text nor in base64 at
+        // any alignment.
         for secret in [SECRET, "aHVudGVy", "bnRlcj", "dW50ZXIy"] {
             prop_assert!(!shown.contains(secret), "{secret} in {shown}");
         }

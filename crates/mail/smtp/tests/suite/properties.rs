@@ -17,11 +17,11 @@ fn host(name: &str) -> Host {
     Host::parse(name).unwrap()
 }
 
-fn greeted_server(now: Instant) -> server::Session {
+fn new_server_session(now: Instant) -> server::Session {
     let mut config = server::Config::new(host("mx.example.org"));
     config.message_bytes_max = 300;
     config.recipients_max = 3;
-    // Small enough for the generated dialogues to reach.
+    // Use limits small enough for the generated dialogues to reach.
     config.text_line_bytes_max = LINE_BYTES;
     config.header_bytes_max = HEADER_BYTES;
     config.refuse_early_talkers = false;
@@ -81,7 +81,7 @@ fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: 
 
 fn serve(input: &[u8], pieces: &[usize]) -> ServerTranscript {
     let now = Instant::now();
-    let mut session = greeted_server(now);
+    let mut session = new_server_session(now);
     let mut transcript = ServerTranscript::default();
     drain(&mut session, &mut transcript, now);
     let mut rest = input;
@@ -190,7 +190,7 @@ fn relay(
                 other => panic!("{other:?}"),
             }
         }
-        // The server speaks first.
+        // In the first round, feed the server empty input so that it sends its greeting.
         let sent = std::mem::take(&mut to_server);
         let greeting = (!std::mem::replace(&mut connected, true)).then_some([].as_slice());
         for piece in greeting.into_iter().chain(sent.chunks(wire)) {
@@ -225,7 +225,8 @@ proptest! {
         let whole = serve(&input, &[input.len().max(1)]);
         let bytewise = serve(&input, &[1]);
         let cut = serve(&input, &pieces);
-        // Only the amount emitted of an unfinished message may differ.
+        // Compare everything except the body of an unfinished message, whose emitted length may
+        // depend on packet boundaries.
         for other in [bytewise, cut] {
             prop_assert_eq!(String::from_utf8_lossy(&whole.replies), String::from_utf8_lossy(&other.replies));
             prop_assert_eq!(&whole.questions, &other.questions);
@@ -316,7 +317,7 @@ fn large_content_arrives_unchanged() {
 #[test]
 fn ignoring_backpressure_closes_the_session() {
     let now = Instant::now();
-    let mut session = greeted_server(now);
+    let mut session = new_server_session(now);
     session.feed(Bytes::from_static(b"EHLO c\r\nMAIL FROM:<>\r\n"), now);
     while let server::Output::Ask(server::Question::Connect) | server::Output::Write(_) =
         session.drain()
@@ -338,7 +339,8 @@ fn client(now: Instant) -> client::Session {
     client::Session::new(Arc::new(client::Config::new(host("c.example"))), now)
 }
 
-/// The driver feeds input while it is writing, and drains only afterwards.
+/// A next hop that sends endless input is disconnected with bounded memory, even if the caller
+/// keeps feeding input without calling `drain`.
 #[test]
 fn flooding_next_hop_is_closed_with_bounded_memory() {
     let now = Instant::now();
@@ -354,7 +356,7 @@ fn flooding_next_hop_is_closed_with_bounded_memory() {
 }
 
 #[test]
-fn replies_to_a_long_pipeline_may_all_come_before_the_driver_drains() {
+fn replies_to_long_pipeline_can_be_fed_before_draining() {
     let now = Instant::now();
     let mut session = client(now);
     let talk = |session: &mut client::Session, input: &str| {

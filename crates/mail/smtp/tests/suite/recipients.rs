@@ -7,11 +7,12 @@ use bytes::Bytes;
 use message::{Envelope, Host, Notify};
 use smtp::server::{Answer, Config, Output, Question, Session};
 
-use crate::smuggling::play;
+use crate::smuggling::run_untrusted;
 
 const START: &str = "EHLO c\r\nMAIL FROM:<a@example.com>\r\n";
 
-/// The replies, the number of recipients that the driver was asked about, and the envelope.
+/// Runs a transaction with the given RCPT commands. Returns the server's replies, the number of
+/// recipients that the session asked its caller to approve, and the committed envelope.
 fn transaction(commands: &str) -> (String, usize, Arc<Envelope>) {
     let now = Instant::now();
     let mut config = Config::new(Host::parse("mx.example.org").unwrap());
@@ -58,7 +59,7 @@ fn each_rcpt_is_accepted_and_the_recipient_is_listed_once() {
 fn repeated_recipients_are_limited() {
     for (count, closes) in [(1000, false), (2000, true)] {
         let commands = "RCPT TO:<b@example.org>\r\n".repeat(count);
-        let (replies, _) = play(format!("{START}{commands}").as_bytes(), 4096);
+        let (replies, _) = run_untrusted(format!("{START}{commands}").as_bytes(), 4096);
         assert_eq!(replies.ends_with("too many errors\r\n"), closes);
     }
 }

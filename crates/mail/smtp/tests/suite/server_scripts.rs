@@ -9,7 +9,7 @@ use sasl::server::Login;
 use sasl::{Mechanism, SALT_BYTES, Verifier};
 use smtp::server::{Answer, Config, Output, Question, Session, StartTls};
 
-use crate::common::{ScriptedSession, escape, play_all, written};
+use crate::common::{ScriptedSession, escape, push_written_lines, run_all_scripts};
 
 struct Server {
     session: Session,
@@ -34,7 +34,7 @@ fn reply(text: &str) -> Reply {
     )
 }
 
-fn show_login(login: &Login) -> String {
+fn format_login(login: &Login) -> String {
     match login {
         Login::Password { username, password } => {
             format!("password {} of {username}", password.expose())
@@ -45,10 +45,10 @@ fn show_login(login: &Login) -> String {
     }
 }
 
-fn show(question: &Question) -> String {
+fn format_question(question: &Question) -> String {
     match question {
         Question::Connect => "connect".into(),
-        Question::Login(login) => format!("login, {}", show_login(login)),
+        Question::Login(login) => format!("login, {}", format_login(login)),
         Question::Mail(command) => format!(
             "mail <{}> size {:?} eight_bit {} smtputf8 {}{}",
             command.return_path,
@@ -150,7 +150,7 @@ impl ScriptedSession for Server {
             events.push(format!("protocol {}", self.session.protocol().as_str()));
         }
         if std::mem::take(&mut self.show_refused) {
-            let refused = self.session.refused().into_iter();
+            let refused = self.session.take_rejections().into_iter();
             events.extend(refused.map(|refused| {
                 let command = refused.command;
                 format!("refused {command:?}: {}", refused.reply)
@@ -158,14 +158,16 @@ impl ScriptedSession for Server {
         }
         loop {
             match self.session.drain() {
-                Output::Write(bytes) => written('S', &bytes, events),
+                Output::Write(bytes) => push_written_lines('S', &bytes, events),
                 Output::Ask(Question::Commit(_)) if self.auto => {
                     events.push("commit".into());
                     self.session
                         .answer(Answer::Committed(Reply::queued_as("ID")), self.now);
                 }
                 Output::Ask(_) if self.auto => self.session.answer(Answer::Accept, self.now),
-                Output::Ask(question) => events.push(format!("ask: {}", show(&question))),
+                Output::Ask(question) => {
+                    events.push(format!("ask: {}", format_question(&question)))
+                }
                 Output::Body(bytes) => events.push(format!("body {}", escape(&bytes))),
                 Output::Forget => events.push("forget".into()),
                 Output::StartTls => events.push("starttls".into()),
@@ -190,7 +192,7 @@ impl ScriptedSession for Server {
 
 #[test]
 fn server_scripts_match_expected_output() {
-    play_all("server", |now| {
+    run_all_scripts("server", |now| {
         let config = Config::new(Host::parse("mx.example.org").unwrap());
         let session = Session::new(Arc::new(config.clone()), now);
         Box::new(Server {

@@ -11,22 +11,28 @@ use proptest::test_runner::RngSeed;
 use smtp::server::{Answer, Config, Output, Question, Session};
 
 /// Feeds `input` to a server session. Returns the replies and the content of each commit.
-pub fn play(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
+pub fn run_untrusted(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
-    talk(Session::new(Arc::new(config), now), now, input, piece)
+    run_session(Session::new(Arc::new(config), now), now, input, piece)
 }
 
-/// Like `play`, but for a client that may relay.
-pub fn submit(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
+/// Feeds `input` to a server session whose client may relay. Returns the replies and the content of
+/// each commit.
+pub fn run_trusted(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
     let mut session = Session::new(Arc::new(config), now);
     session.trust();
-    talk(session, now, input, piece)
+    run_session(session, now, input, piece)
 }
 
-fn talk(mut session: Session, now: Instant, input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
+fn run_session(
+    mut session: Session,
+    now: Instant,
+    input: &[u8],
+    piece: usize,
+) -> (String, Vec<Vec<u8>>) {
     let (mut replies, mut body, mut commits) = (Vec::new(), Vec::new(), Vec::new());
     let mut pieces = input.chunks(piece);
     loop {
@@ -76,7 +82,7 @@ fn bare_line_ending_terminators_close_the_session() {
     ];
     for end in ends {
         for piece in [1, 2, 3, 7, 4096] {
-            let (replies, commits) = play(&dialogue(end), piece);
+            let (replies, commits) = run_untrusted(&dialogue(end), piece);
             assert!(
                 commits.is_empty(),
                 "{end:?} in pieces of {piece}: {commits:?}"
@@ -100,7 +106,7 @@ fn terminators_with_extra_bytes_are_content() {
         ".\r\n",
     ] {
         for piece in [1, 2, 3, 7, 4096] {
-            let (_, commits) = play(&dialogue(end), piece);
+            let (_, commits) = run_untrusted(&dialogue(end), piece);
             assert_eq!(commits.len(), 1, "{end:?} in pieces of {piece}");
             let content = String::from_utf8_lossy(&commits[0]);
             assert!(
@@ -113,7 +119,7 @@ fn terminators_with_extra_bytes_are_content() {
 
 #[test]
 fn valid_terminator_separates_two_messages() {
-    let (_, commits) = play(&dialogue("\r\n.\r\n"), 4096);
+    let (_, commits) = run_untrusted(&dialogue("\r\n.\r\n"), 4096);
     assert_eq!(commits, [b"hello\r\n".to_vec(), b"smuggled\r\n".to_vec()]);
 }
 
@@ -132,8 +138,8 @@ proptest! {
         piece in 1..9_usize,
     ) {
         let input = dialogue(&ends.concat());
-        let (_, commits) = submit(&input, input.len());
-        prop_assert_eq!(&submit(&input, piece).1, &commits);
+        let (_, commits) = run_trusted(&input, input.len());
+        prop_assert_eq!(&run_trusted(&input, piece).1, &commits);
         let strict = memchr::memmem::find_iter(&input, b"\r\n.\r\n").count();
         prop_assert!(commits.len() <= strict, "{:?}", commits);
         for content in commits {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tls_policy::cache::{BACK_OFF_MS, FetchedPolicy, LIFETIME_MS_MIN, PolicyCacheEntry};
 use tls_policy::sts::{Policy, Record};
 
-const DAY: u64 = 86_400_000;
+const DAY_MS: u64 = 86_400_000;
 
 fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
     let text = format!(
@@ -17,49 +17,56 @@ fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
     FetchedPolicy { id, at_ms, policy }
 }
 
-fn holding(mode: &str, days: u64) -> PolicyCacheEntry {
+fn entry_with_policy(mode: &str, days: u64) -> PolicyCacheEntry {
     let mut cached = PolicyCacheEntry::default();
     cached.replace(fetched("1", 0, mode, days));
     cached
 }
 
-/// Whether mail waits for the fetch, if one is due.
+/// Returns `None` if no policy fetch is due, or else whether mail must wait for the fetch.
 fn due(cached: &PolicyCacheEntry, id: Option<&str>, now_ms: u64) -> Option<bool> {
     let record = id.map(|id| Record { id: id.into() });
     cached
         .due_fetch(record.as_ref(), now_ms)
-        .map(|due| due.is_news)
+        .map(|due| due.is_new_or_changed)
 }
 
 #[test]
 fn a_policy_is_fetched_for_a_new_id_and_renewed_before_it_expires() {
     assert_eq!(due(&PolicyCacheEntry::default(), None, 0), None);
     assert_eq!(due(&PolicyCacheEntry::default(), Some("1"), 0), Some(true));
-    let week = holding("enforce", 7);
+    let week = entry_with_policy("enforce", 7);
     for (id, now, expected) in [
-        (Some("1"), DAY - 1, None),
-        (None, DAY - 1, None),
+        (Some("1"), DAY_MS - 1, None),
+        (None, DAY_MS - 1, None),
         (Some("2"), 1, Some(true)),
-        (Some("1"), DAY, Some(false)),
-        (None, DAY, Some(false)),
-        (Some("1"), 7 * DAY, Some(true)),
-        (None, 7 * DAY, None),
+        (Some("1"), DAY_MS, Some(false)),
+        (None, DAY_MS, Some(false)),
+        (Some("1"), 7 * DAY_MS, Some(true)),
+        (None, 7 * DAY_MS, None),
     ] {
         assert_eq!(due(&week, id, now), expected, "{id:?} at {now}");
     }
-    assert_eq!(due(&holding("enforce", 1), Some("1"), DAY / 2), Some(false));
-    assert_eq!(due(&holding("none", 7), None, DAY), None);
+    assert_eq!(
+        due(&entry_with_policy("enforce", 1), Some("1"), DAY_MS / 2),
+        Some(false)
+    );
+    assert_eq!(due(&entry_with_policy("none", 7), None, DAY_MS), None);
 }
 
 #[test]
 fn a_failed_fetch_keeps_the_policy_and_is_not_repeated_at_once() {
-    let mut cached = holding("enforce", 7);
-    cached.fail("2".into(), 10);
+    let mut cached = entry_with_policy("enforce", 7);
+    cached.record_failure("2".into(), 10);
     assert_eq!(due(&cached, Some("2"), 9 + BACK_OFF_MS), None);
     assert_eq!(due(&cached, Some("2"), 10 + BACK_OFF_MS), Some(true));
     assert_eq!(due(&cached, Some("3"), 11), Some(true));
-    assert!(cached.current(7 * DAY - 1).is_some() && cached.current(7 * DAY).is_none());
-    assert!(holding("enforce", 0).current(LIFETIME_MS_MIN - 1).is_some());
+    assert!(cached.current(7 * DAY_MS - 1).is_some() && cached.current(7 * DAY_MS).is_none());
+    assert!(
+        entry_with_policy("enforce", 0)
+            .current(LIFETIME_MS_MIN - 1)
+            .is_some()
+    );
 }
 
 #[test]

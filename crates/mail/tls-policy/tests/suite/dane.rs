@@ -1,4 +1,5 @@
-//! TLSA records against chains, and DANE beside MTA-STS.
+//! Tests for matching TLSA records against certificate chains, and for the precedence of DANE over
+//! MTA-STS.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use tls_policy::dane::{Dane, DaneMismatch, Tlsa};
 use tls_policy::sts::Policy;
 use tls_policy::{TlsRequirement, TlsaStatus};
 
-type Issued = CertifiedIssuer<'static, KeyPair>;
+type TestCertificate = CertifiedIssuer<'static, KeyPair>;
 
-fn issue(name: &str, is_ca: bool, by: Option<&Issued>) -> Issued {
+fn issue(name: &str, is_ca: bool, by: Option<&TestCertificate>) -> TestCertificate {
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     if is_ca {
@@ -33,11 +34,11 @@ fn tlsa(usage: u8, selector: u8, matching: u8, data: &[u8]) -> Tlsa {
     }
 }
 
-fn naming(usage: u8, certificate: &Issued) -> Tlsa {
+fn tlsa_for_certificate(usage: u8, certificate: &TestCertificate) -> Tlsa {
     tlsa(usage, 0, 1, digest(&SHA256, certificate.der()).as_ref())
 }
 
-fn verify(records: &[Tlsa], chain: &[&Issued]) -> Result<(), DaneMismatch> {
+fn verify(records: &[Tlsa], chain: &[&TestCertificate]) -> Result<(), DaneMismatch> {
     let chain: Vec<CertificateDer> = chain.iter().map(|one| one.der().clone()).collect();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
     let dane = Dane::new("mx.a.test", "a.test", records.to_vec()).unwrap();
@@ -49,9 +50,12 @@ fn an_issuer_counts_only_with_a_valid_chain_to_it() {
     let root = issue("root.test", true, None);
     let middle = issue("middle.test", true, Some(&root));
     let own = issue("*.a.test", false, Some(&middle));
-    let by_root = [naming(2, &root)];
+    let by_root = [tlsa_for_certificate(2, &root)];
     assert_eq!(verify(&by_root, &[&own, &root, &middle]), Ok(()));
-    assert_eq!(verify(&[naming(2, &middle)], &[&own, &middle]), Ok(()));
+    assert_eq!(
+        verify(&[tlsa_for_certificate(2, &middle)], &[&own, &middle]),
+        Ok(())
+    );
     assert_eq!(
         verify(&by_root, &[&own, &middle]),
         Err(DaneMismatch::NoMatch)
@@ -74,7 +78,10 @@ fn an_issuer_counts_only_with_a_valid_chain_to_it() {
 fn each_usage_matches_only_its_chain_position() {
     let root = issue("root.test", true, None);
     let own = issue("mx.a.test", false, Some(&root));
-    for record in [naming(3, &root), naming(2, &own)] {
+    for record in [
+        tlsa_for_certificate(3, &root),
+        tlsa_for_certificate(2, &own),
+    ] {
         assert_eq!(
             verify(&[record], &[&own, &root]),
             Err(DaneMismatch::NoMatch)
@@ -85,7 +92,7 @@ fn each_usage_matches_only_its_chain_position() {
 #[test]
 fn valid_stronger_digest_supersedes_weaker_of_same_kind() {
     let own = issue("else.test", false, None);
-    let beside = |other| verify(&[naming(3, &own), other], &[&own]);
+    let beside = |other| verify(&[tlsa_for_certificate(3, &own), other], &[&own]);
     assert_eq!(beside(tlsa(3, 0, 2, &[0; 64])), Err(DaneMismatch::NoMatch));
     assert_eq!(beside(tlsa(3, 0, 2, &[0; 63])), Ok(()));
     assert_eq!(beside(tlsa(3, 1, 2, &[0; 64])), Ok(()));

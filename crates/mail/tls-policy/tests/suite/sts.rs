@@ -1,4 +1,4 @@
-//! The TXT record, the policy and its patterns.
+//! Tests for parsing the MTA-STS TXT record and policy, and for matching `mx` patterns.
 
 use std::time::Duration;
 

@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use resource::document::AccountBody;
-use resource::{Compiled, DocumentKey, DocumentKind, declares_account, declares_nothing};
+use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
 
 use super::text::YamlEdit;
 use crate::failure::Failure;
 use crate::resource_dir;
-use crate::secret_files::Secrets;
+use crate::secret_files::SecretReader;
 
 /// The YAML document separator.
 const DOCUMENT_SEPARATOR: &str = "---";
-/// Mask for inherited permissions: anyone who can read the directory can read the files written to
-/// it.
+/// Mask for the permission bits that a new file copies from its directory or from the file it
+/// replaces, so that the same users can read it.
 const FILE_MODE: u32 = 0o666;
 /// How long to wait for other commands that are changing the directory. Each takes under a second.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ pub struct Directory {
     path: PathBuf,
     /// Name and text of each file.
     texts: Vec<(String, String)>,
-    compiled: Compiled,
+    compiled: CompiledResources,
     _lock: Option<File>,
 }
 
@@ -104,19 +104,21 @@ impl Directory {
 
     /// Returns the name of the Secret that holds the account's password, unless the account has an
     /// inline verifier.
-    pub fn secret_of(&self, key: &DocumentKey) -> Option<&str> {
+    pub fn password_secret_name(&self, key: &DocumentKey) -> Option<&str> {
         let mut accounts = self.compiled.accounts.iter();
-        let is = |one: &&resource::AccountFile| {
+        let is_account = |one: &&resource::AccountFile| {
             (one.namespace.as_str(), one.name.as_str()) == (&*key.namespace, &*key.name)
         };
-        accounts.find(is).map(|one| one.secret_name.as_str())
+        accounts
+            .find(is_account)
+            .map(|one| one.secret_name.as_str())
     }
 
     /// Creates a new file in the directory.
     ///
     /// # Errors
     /// The file exists, would make the directory invalid, or cannot be written.
-    pub fn add(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
+    pub fn add_file(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
         let mut texts = self.texts.clone();
         texts.push((name.into(), text.into()));
         compile(&self.path, texts)?;
@@ -145,7 +147,7 @@ impl Directory {
     ///
     /// # Errors
     /// The YAML layout is unsupported, or the file cannot be written.
-    pub fn change(
+    pub fn edit_account(
         &self,
         key: &DocumentKey,
         change: &YamlEdit<'_>,
@@ -183,10 +185,13 @@ impl Directory {
 
 /// Compiles the files, including accounts with password files. Also returns any problems with the
 /// password files.
-fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<(Compiled, Vec<String>), Failure> {
+fn compile(
+    path: &Path,
+    texts: Vec<(String, String)>,
+) -> Result<(CompiledResources, Vec<String>), Failure> {
     let mut compiled = resource_dir::compile(path, texts).map_err(Failure::failed)?;
     // The verifiers are only compared locally, so any constant salt works.
-    let found = Secrets::new(path, b"").read(&mut compiled);
+    let found = SecretReader::new(path, b"").read(&mut compiled);
     Ok((compiled, found.faults))
 }
 
@@ -231,12 +236,12 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
     fs::rename(new, file)
 }
 
-/// Copies permissions and ownership from `like`. This command is often run as root, while nodes run
-/// as another user.
-fn copy_ownership_and_mode(file: &File, like: &fs::Metadata) -> io::Result<()> {
-    file.set_permissions(fs::Permissions::from_mode(like.mode() & FILE_MODE))?;
+/// Copies permissions and ownership from `template`. This command is often run as root, while nodes
+/// run as another user.
+fn copy_ownership_and_mode(file: &File, template: &fs::Metadata) -> io::Result<()> {
+    file.set_permissions(fs::Permissions::from_mode(template.mode() & FILE_MODE))?;
     // Only root may change the owner. Other users usually are the owner already.
-    let _ = fchown(file, Some(like.uid()), Some(like.gid()));
+    let _ = fchown(file, Some(template.uid()), Some(template.gid()));
     Ok(())
 }
 
@@ -263,12 +268,13 @@ mod tests {
     fn remove(dir: &Path, name: &str, change: &YamlEdit<'_>) {
         let key = DocumentKey::new(DocumentKind::SubmissionAccount, "default", name);
         let directory = Directory::lock(dir).unwrap();
-        directory.change(&key, change, None).unwrap();
+        directory.edit_account(&key, change, None).unwrap();
     }
 
-    /// Each attempt compiles the whole directory.
+    /// An edit must be tried on the matching YAML document only, because each attempt compiles the
+    /// whole directory.
     #[test]
-    fn a_change_is_tried_on_one_document_only() {
+    fn edit_is_tried_on_matching_document_only() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("all.yaml");
         let text = |count| DOMAIN.to_owned() + &(0..count).map(account).collect::<String>();

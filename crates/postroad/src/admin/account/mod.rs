@@ -1,15 +1,15 @@
 //! `postroad account`: the accounts of a directory of resources, with which applications log in.
 //!
 //! ```text
-//! shown.rs      what an application is told
+//! client_settings.rs      what an application is told
 //! text.rs       an account as a text, and changes of it
 //! directory.rs  the files, read and written
-//! effect.rs     whether running nodes use a change
+//! rollout.rs     whether running nodes use a change
 //! ```
 
+mod client_settings;
 mod directory;
-mod effect;
-mod shown;
+mod rollout;
 mod text;
 
 use std::path::Path;
@@ -20,22 +20,22 @@ use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
 use sasl::{Secret, Verifier};
 use serde_json::{Value, json};
 
-use super::table::{plain, table};
+use super::table::{sanitize, table};
 use super::{password, print_json};
 use crate::failure::Failure;
 use crate::first_start;
 use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
+use client_settings::ClientSettings;
 use directory::Directory;
-use effect::RolloutStatus;
-use shown::ClientSettings;
+use rollout::RolloutStatus;
 use text::NewAccount;
 
 /// The namespace that is omitted from account file names.
 const DEFAULT_NAMESPACE: &str = "default";
 /// The default listen address of `postroad up`.
-const UP_SERVER: &str = "127.0.0.1:2525";
+const DEFAULT_UP_ADDRESS: &str = "127.0.0.1:2525";
 
 /// Runs a `postroad account` subcommand.
 ///
@@ -46,13 +46,13 @@ pub async fn run(command: AccountCommand) -> Result<(), Failure> {
         AccountCommand::Add(settings) => add(&settings).await,
         AccountCommand::Password(settings) => change_password(&settings).await,
         AccountCommand::List(settings) => list(&settings),
-        AccountCommand::Suspend(account) => set_state(&account, true).await,
-        AccountCommand::Resume(account) => set_state(&account, false).await,
+        AccountCommand::Suspend(account) => set_suspended(&account, true).await,
+        AccountCommand::Resume(account) => set_suspended(&account, false).await,
         AccountCommand::Remove(account) => remove(&account).await,
     }
 }
 
-fn key(namespace: &str, name: &str) -> DocumentKey {
+fn account_key(namespace: &str, name: &str) -> DocumentKey {
     DocumentKey::new(DocumentKind::SubmissionAccount, namespace, name)
 }
 
@@ -76,7 +76,7 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
         verifier: &verifier,
     };
     let username = settings.username.clone();
-    let shown = ClientSettings {
+    let client_settings = ClientSettings {
         server: &settings.server,
         username: &username.unwrap_or_else(|| format!("{name}@{namespace}")),
         password: is_new.then_some(&password),
@@ -86,38 +86,38 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
         validate_account(settings, &verifier)?;
         match settings.output {
             Output::Json => {
-                let mut all = shown.json();
+                let mut all = client_settings.json();
                 all["resource"] = account.json();
                 print_json(&all);
             }
             Output::Table => {
                 print!("{}", account.yaml());
-                eprint!("{}", shown.lines());
+                eprint!("{}", client_settings.to_text());
             }
         }
         return Ok(());
     };
     let directory = Directory::lock(dir)?;
-    if directory.account(&key(namespace, name)).is_ok() {
+    if directory.account(&account_key(namespace, name)).is_ok() {
         return Err(Failure::Failed(format!(
             "account {name} of namespace {namespace} exists already; `postroad account password` gives it a further password"
         )));
     }
     let file = match namespace.as_str() {
         DEFAULT_NAMESPACE => format!("account-{name}.yaml"),
-        // The dot is unambiguous, because names contain none.
+        // A dot separates name and namespace unambiguously, because neither contains one.
         other => format!("account-{name}.{other}.yaml"),
     };
-    let file = directory.add(&file, &account.yaml())?;
+    let file = directory.add_file(&file, &account.yaml())?;
     drop(directory);
-    let effect = RolloutStatus::wait(dir, settings.wait.seconds).await;
-    print_result(settings.output, &effect, &file, name, &shown);
+    let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
+    print_result(settings.output, &rollout, &file, name, &client_settings);
     eprintln!("\n{}", certificate_note(&settings.data));
-    effect.into_result()
+    rollout.into_result()
 }
 
-/// Returns the warning that the first account makes `up` offer STARTTLS, which breaks clients that
-/// verify certificates.
+/// Returns a warning that, once an account exists, `postroad up` offers STARTTLS with a self-signed
+/// certificate, which breaks clients that verify certificates.
 pub(super) fn certificate_note(data: &Path) -> String {
     format!(
         "Logins need TLS, so the relay offers STARTTLS to all clients once it has an account.\n\
@@ -151,8 +151,8 @@ pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
         senders: &senders,
         verifier: &verifier,
     };
-    let shown = ClientSettings {
-        server: UP_SERVER,
+    let client_settings = ClientSettings {
+        server: DEFAULT_UP_ADDRESS,
         username: &username,
         password: Some(&password),
         senders: &senders,
@@ -160,7 +160,7 @@ pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
     FirstAccount {
         file_name: format!("account-{name}.yaml"),
         yaml: account.yaml(),
-        settings: shown.lines(),
+        settings: client_settings.to_text(),
         username,
     }
 }
@@ -191,23 +191,23 @@ fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure
 /// even if the change is not in effect, because it is not stored anywhere.
 fn print_result(
     output: Output,
-    effect: &RolloutStatus<'_>,
+    rollout: &RolloutStatus<'_>,
     file: &Path,
     name: &str,
-    shown: &ClientSettings<'_>,
+    client_settings: &ClientSettings<'_>,
 ) {
     let file = file.display();
     match output {
         Output::Json => {
-            let mut all = shown.json();
+            let mut all = client_settings.json();
             all["file"] = file.to_string().into();
-            all["in_effect"] = effect.is_confirmed().into();
+            all["in_effect"] = rollout.is_confirmed().into();
             print_json(&all);
         }
         Output::Table => {
             let account = format!("{file}: account {name} is");
-            effect.print(&format!("{account} in effect"), &format!("{account} saved"));
-            println!("\n{}", shown.lines().trim_end());
+            rollout.print(&format!("{account} in effect"), &format!("{account} saved"));
+            println!("\n{}", client_settings.to_text().trim_end());
         }
     }
 }
@@ -218,8 +218,8 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     // Read the password before taking the lock, because typing may be slow.
     let (password, is_new) = new_password(settings.password_stdin)?;
     let directory = Directory::lock(dir)?;
-    let key = key(&account.namespace, name);
-    if let Some(secret) = directory.secret_of(&key) {
+    let key = account_key(&account.namespace, name);
+    if let Some(secret) = directory.password_secret_name(&key) {
         let dir = dir.join(crate::secret_files::SECRETS).join(secret);
         return Err(Failure::Failed(format!(
             "the password of account {name} lies in {}: write the new one into the file password there, and the previous one into \
@@ -231,14 +231,14 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     if settings.drop_previous {
         return drop_previous(directory, &key, &before, settings).await;
     }
-    let withdraw = format!(
+    let drop_previous_command = format!(
         "postroad account password {name} --namespace {} -f {} --drop-previous",
         account.namespace,
         dir.display()
     );
     if before.verifiers.len() > 1 {
         return Err(Failure::Failed(format!(
-            "account {name} has two passwords already, and applications may still use the older one; withdraw it first: {withdraw}"
+            "account {name} has two passwords already, and applications may still use the older one; withdraw it first: {drop_previous_command}"
         )));
     }
     let newest: Option<Verifier> = before.verifiers.first().and_then(|one| one.parse().ok());
@@ -250,22 +250,22 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     let mut wanted = before.clone();
     wanted.verifiers.insert(0, verifier.clone());
     let change = |text: &str| text::with_verifier(text, &before.verifiers, &verifier);
-    let file = directory.change(&key, &change, Some(&wanted))?;
+    let file = directory.edit_account(&key, &change, Some(&wanted))?;
     drop(directory);
-    let effect = RolloutStatus::wait(dir, account.wait.seconds).await;
-    let shown = ClientSettings {
+    let rollout = RolloutStatus::wait(dir, account.wait.seconds).await;
+    let client_settings = ClientSettings {
         server: &settings.server,
         username: &before.username,
         password: is_new.then_some(&password),
         senders: &before.senders,
     };
-    print_result(settings.output, &effect, &file, name, &shown);
+    print_result(settings.output, &rollout, &file, name, &client_settings);
     if settings.output == Output::Table {
         println!(
-            "The previous password still works. When all applications have the new one: {withdraw}"
+            "The previous password still works. When all applications have the new one: {drop_previous_command}"
         );
     }
-    effect.into_result()
+    rollout.into_result()
 }
 
 async fn drop_previous(
@@ -279,26 +279,26 @@ async fn drop_previous(
         let mut wanted = before.clone();
         wanted.verifiers.truncate(1);
         let change = |text: &str| text::without_verifier(text, former);
-        directory.change(key, &change, Some(&wanted))?;
+        directory.edit_account(key, &change, Some(&wanted))?;
     }
     drop(directory);
     let account = &settings.account;
-    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
+    let rollout = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     let name = &account.name;
     match (settings.output, dropped) {
-        (Output::Json, _) => {
-            print_json(&json!({ "dropped": dropped.is_some(), "in_effect": effect.is_confirmed() }))
-        }
-        (_, Some(_)) => effect.print(
+        (Output::Json, _) => print_json(
+            &json!({ "dropped": dropped.is_some(), "in_effect": rollout.is_confirmed() }),
+        ),
+        (_, Some(_)) => rollout.print(
             &format!("account {name}: only the newest password counts"),
             &format!("account {name}: the previous password is removed from its file"),
         ),
-        (_, None) => effect.print(
+        (_, None) => rollout.print(
             &format!("account {name} has one password, which stays"),
             &format!("account {name} has one password in its file"),
         ),
     }
-    effect.into_result()
+    rollout.into_result()
 }
 
 fn list(settings: &AccountList) -> Result<(), Failure> {
@@ -328,15 +328,15 @@ fn row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
     };
     vec![
         format!("{}/{}", key.namespace, key.name),
-        plain(&body.username),
-        plain(&body.senders.join(", ")),
+        sanitize(&body.username),
+        sanitize(&body.senders.join(", ")),
         state.into(),
     ]
 }
 
-async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
+async fn set_suspended(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
     let directory = Directory::lock(&account.files)?;
-    let key = key(&account.namespace, &account.name);
+    let key = account_key(&account.namespace, &account.name);
     let before = directory.account(&key)?;
     let (state, description) = match suspended {
         true => (
@@ -351,13 +351,13 @@ async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failur
             ..before
         };
         let change = |text: &str| text::with_state(text, state);
-        directory.change(&key, &change, Some(&wanted))?;
+        directory.edit_account(&key, &change, Some(&wanted))?;
     }
     drop(directory);
     // Wait even if the file was already in this state, because a node may have rejected that
     // change.
-    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
-    effect.print(
+    let rollout = RolloutStatus::wait(&account.files, account.wait.seconds).await;
+    rollout.print(
         &format!("account {} {description}", account.name),
         &format!(
             "account {} is marked {} in its file",
@@ -365,17 +365,17 @@ async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failur
             state.to_lowercase()
         ),
     );
-    effect.into_result()
+    rollout.into_result()
 }
 
 async fn remove(account: &AccountNamed) -> Result<(), Failure> {
     let directory = Directory::lock(&account.files)?;
-    let key = key(&account.namespace, &account.name);
+    let key = account_key(&account.namespace, &account.name);
     directory.account(&key)?;
-    let file = directory.change(&key, &|_| Some(String::new()), None)?;
+    let file = directory.edit_account(&key, &|_| Some(String::new()), None)?;
     drop(directory);
-    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
+    let rollout = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     let saved = format!("account {} is gone from {}", account.name, file.display());
-    effect.print(&format!("{saved}: its logins are refused"), &saved);
-    effect.into_result()
+    rollout.print(&format!("{saved}: its logins are refused"), &saved);
+    rollout.into_result()
 }

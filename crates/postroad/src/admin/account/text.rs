@@ -50,9 +50,10 @@ impl NewAccount<'_> {
 /// An edit of one resource's YAML. Returns `None` if the layout is unsupported.
 pub type YamlEdit<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
-/// Inserts the verifier `new` first, and keeps only the newest of the `former` verifiers.
-pub fn with_verifier(text: &str, former: &[String], new: &str) -> Option<String> {
-    match former {
+/// Inserts the password verifier (hash) `new` first in an account's YAML, and keeps only the newest
+/// of the `previous` verifiers.
+pub fn with_verifier(text: &str, previous: &[String], new: &str) -> Option<String> {
+    match previous {
         [only] => {
             let line = text
                 .split_inclusive('\n')

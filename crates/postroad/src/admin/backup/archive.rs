@@ -1,4 +1,5 @@
-//! The backup file: a tar.gz with `manifest.json`, the suppression lists and a folder per part.
+//! The backup file format: a tar.gz with `manifest.json`, the suppression lists and one folder per
+//! backed-up directory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -12,9 +13,10 @@ use serde_json::{Value, json};
 const VERSION: u64 = 1;
 const MANIFEST: &str = "manifest.json";
 pub const SUPPRESSIONS: &str = "suppressions.csv";
-/// The folders of an archive.
+/// The top-level folders of a backup archive, one per backed-up directory.
 pub const PARTS: [&str; 6] = ["files", "tls", "seal", "ca", "up-tls", "up-seal"];
-/// Files that mark the data directory of `up` or of a queue node.
+/// Names of files that identify a directory as the data directory of `postroad up` or of a queue
+/// node.
 pub const NODE_MARKER_FILES: [&str; 2] = ["up.json", "IDENTITY"];
 /// Maximum bytes per entry, equal to the largest file that `suppress import` reads.
 pub const ENTRY_BYTES_MAX: u64 = 512 << 20;
@@ -57,12 +59,13 @@ impl Read for CountingReader<'_> {
     }
 }
 
-/// Writes the archive, calling `advance` with the size in bytes of each chunk of `contents` packed.
+/// Writes the archive, calling `on_progress` with the size in bytes of each chunk of `contents`
+/// packed.
 pub fn write(
     out: impl Write,
     contents: &Contents,
     now_ms: u64,
-    mut advance: impl FnMut(usize),
+    mut on_progress: impl FnMut(usize),
 ) -> io::Result<()> {
     let manifest = json!({
         "version": VERSION,
@@ -85,7 +88,7 @@ pub fn write(
     for (path, bytes) in contents {
         let reader = CountingReader {
             bytes,
-            on_read: &mut advance,
+            on_read: &mut on_progress,
         };
         archive.append_data(&mut header(bytes), path, reader)?;
     }
@@ -162,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    /// An archive with a manifest and one header, whose path is not validated.
+    /// Builds an archive with a manifest and one empty entry, without validating the entry's path.
     fn archive(version: u64, path: &str, kind: EntryType, size: u64) -> Vec<u8> {
         let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
         let manifest = json!({ "version": version, "entries": 1 }).to_string();

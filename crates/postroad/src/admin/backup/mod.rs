@@ -14,14 +14,14 @@ use crate::first_start::{seal_dir, tls_dir};
 use crate::settings::{Connection, Directories};
 
 /// A folder of the archive and its local directory.
-struct Part {
+struct BackupFolder {
     name: &'static str,
     description: &'static str,
     flag: &'static str,
     dir: Option<PathBuf>,
 }
 
-/// Connects like other commands, but never falls back to a running `dev`: its suppression lists
+/// Connects to the queue, but never falls back to a running `postroad dev`, whose suppression lists
 /// do not belong with the keys in `--data`.
 fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     if super::data_dir(flags) != flags.data.as_path() {
@@ -33,7 +33,7 @@ fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     super::connect(flags)
 }
 
-fn parts(flags: &Directories, data: &Path) -> [Part; 6] {
+fn backup_folders(flags: &Directories, data: &Path) -> [BackupFolder; 6] {
     let [files, tls, seal, ca, up_tls, up_seal] = archive::PARTS;
     [
         (files, "the configuration", "-f", flags.files.clone()),
@@ -53,7 +53,7 @@ fn parts(flags: &Directories, data: &Path) -> [Part; 6] {
             Some(seal_dir(data)),
         ),
     ]
-    .map(|(name, description, flag, dir)| Part {
+    .map(|(name, description, flag, dir)| BackupFolder {
         name,
         description,
         flag,

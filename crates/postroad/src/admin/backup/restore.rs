@@ -9,8 +9,8 @@ use suppression::file::{self, Options};
 use util::clock::unix_ms;
 
 use super::archive::{self, ArchiveError, Contents, SUPPRESSIONS};
-use super::{connect, parts};
-use crate::admin::table::plain;
+use super::{backup_folders, connect};
+use crate::admin::table::sanitize;
 use crate::admin::{new_file, suppress};
 use crate::failure::Failure;
 use crate::settings::Restore;
@@ -20,7 +20,7 @@ pub async fn run(flags: Restore) -> Result<(), Failure> {
         .map_err(ArchiveError::Io)
         .and_then(archive::read)
         .map_err(|error| {
-            let error = plain(&error.to_string());
+            let error = sanitize(&error.to_string());
             Failure::Failed(format!("cannot restore {}: {error}", flags.file.display()))
         })?;
     if flags.suppressions {
@@ -30,10 +30,10 @@ pub async fn run(flags: Restore) -> Result<(), Failure> {
     }
 }
 
-/// Checks every destination before it writes the first file.
+/// Restores the archive's files. Checks every destination before writing the first file.
 fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
     let (mut missing, mut summary) = (BTreeMap::new(), Vec::new());
-    for part in parts(&flags.directories, &flags.connection.data) {
+    for part in backup_folders(&flags.directories, &flags.connection.data) {
         let (description, flag) = (part.description, part.flag);
         let files: Vec<_> = contents
             .iter()
@@ -53,14 +53,15 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
             if !is_missing(&dir, name, bytes)? {
                 continue;
             }
-            // Parts overlap if one directory is inside another, such as --tls inside -f.
+            // Two archive folders can map to the same file if one directory is inside another, such
+            // as `--tls` inside `-f`.
             let path = dir.join(name);
             let earlier = missing.insert(path.clone(), bytes);
             if earlier.is_some_and(|earlier| earlier != bytes) {
                 return Err(Failure::Failed(format!(
                     "nothing was restored: two different files would be written to {}; give \
                      {flag} another directory",
-                    plain(&path.display().to_string())
+                    sanitize(&path.display().to_string())
                 )));
             }
         }
@@ -99,7 +100,7 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
 fn is_missing(dir: &Path, name: &Path, bytes: &[u8]) -> Result<bool, Failure> {
     let path = dir.join(name);
     let refuse = |reason: &str| {
-        let path = plain(&path.display().to_string());
+        let path = sanitize(&path.display().to_string());
         Failure::Failed(format!("nothing was restored: {path}: {reason}"))
     };
     match path.symlink_metadata() {
@@ -128,7 +129,7 @@ async fn restore_suppressions(flags: &Restore, contents: &Contents) -> Result<()
     let fail = |text: &str| {
         Failure::Failed(format!(
             "nothing was restored: {SUPPRESSIONS}: {}",
-            plain(text)
+            sanitize(text)
         ))
     };
     let options = Options {

@@ -8,21 +8,22 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rpc::QueueClient;
-use suppression::{Entry, Table, file};
+use suppression::{Entry, SuppressionTable, file};
 use util::clock::unix_ms;
 
 use super::archive::{
     self, Contents, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS, TOTAL_BYTES_MAX,
 };
-use super::{connect, parts};
+use super::{backup_folders, connect};
 use crate::admin::progress::Progress;
 use crate::admin::suppress;
-use crate::admin::table::plain;
+use crate::admin::table::sanitize;
 use crate::failure::Failure;
 use crate::input;
 use crate::settings::Backup;
 
-/// Prefix of the config writer names under which queue nodes store their own state, such as pauses.
+/// Prefix of the config writer names (owners of config documents) that queue nodes use to store
+/// their own state, such as delivery pauses.
 const INTERNAL_WRITER_PREFIX: &str = "postroad-";
 
 pub async fn run(flags: Backup) -> Result<(), Failure> {
@@ -40,7 +41,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
     }
     let (mut contents, mut summary) = (Contents::new(), Vec::new());
     let mut remaining_bytes = TOTAL_BYTES_MAX;
-    for part in parts(&flags.directories, &flags.connection.data) {
+    for part in backup_folders(&flags.directories, &flags.connection.data) {
         let is_absent = |dir: &Path| part.flag == "--data" && matches!(dir.try_exists(), Ok(false));
         let is_skipped = part.flag == "-f" && flags.no_files;
         let Some(dir) = part
@@ -54,14 +55,14 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             ));
             continue;
         };
-        if holds_queue(dir) {
+        if contains_queue_data(dir) {
             return Err(cannot_save(
                 dir,
                 "it holds queue data; name another directory",
             ));
         }
         let before = contents.len();
-        collect(
+        collect_files(
             dir,
             Path::new(part.name),
             &mut contents,
@@ -80,7 +81,9 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
     }
     if flags.no_suppressions {
         summary.push("Not included: the suppression lists".to_owned());
-        summary.push(applied_note("anything written with `postroad apply`"));
+        summary.push(applied_config_note(
+            "anything written with `postroad apply`",
+        ));
     } else {
         let hint = |_: &Failure| {
             eprintln!("postroad: cannot read the suppression lists; --no-suppressions omits them");
@@ -92,8 +95,8 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
         summary.push(format!("Saved the suppression lists: {count} address(es)"));
         for writer in client.config().writers_and_nodes().await?.writers {
             if writer.documents > 0 && !writer.name.starts_with(INTERNAL_WRITER_PREFIX) {
-                let (count, writer) = (writer.documents, plain(&writer.name));
-                summary.push(applied_note(&format!(
+                let (count, writer) = (writer.documents, sanitize(&writer.name));
+                summary.push(applied_config_note(&format!(
                     "{count} document(s) of the writer `{writer}`"
                 )));
             }
@@ -113,7 +116,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
 
 /// Explains why applied config is not backed up. The queue stores compiled documents, with secrets
 /// bound to its cluster id, not their source.
-fn applied_note(what: &str) -> String {
+fn applied_config_note(what: &str) -> String {
     format!(
         "Not included: the configuration stored in the queue ({what}), which cannot be restored \
          to a new queue. To save it, -f must name the directory that you applied."
@@ -126,7 +129,7 @@ async fn add_suppressions(client: &QueueClient, contents: &mut Contents) -> Resu
             "a backup covers all tenants; use an admin certificate",
         ));
     }
-    let lists = Table::open(client).await?;
+    let lists = SuppressionTable::open(client).await?;
     let progress = RefCell::new(Progress::start("Reading suppressed addresses", None));
     let count_and_keep = |_: &Entry| {
         progress.borrow_mut().advance(1);
@@ -140,13 +143,13 @@ async fn add_suppressions(client: &QueueClient, contents: &mut Contents) -> Resu
     Ok(entries.len())
 }
 
-fn holds_queue(dir: &Path) -> bool {
+fn contains_queue_data(dir: &Path) -> bool {
     NODE_MARKER_FILES.iter().any(|mark| dir.join(mark).exists())
 }
 
 /// Adds the files under `dir`. Follows symlinks, because certificates often are links; the OS link
 /// limit ends a loop with an error. `remaining_bytes` is the remaining size budget in bytes.
-fn collect(
+fn collect_files(
     dir: &Path,
     name: &Path,
     contents: &mut Contents,
@@ -163,8 +166,8 @@ fn collect(
             let file = File::open(&path).map_err(|error| cannot_save(&path, error))?;
             let bytes = input::read(&file, ENTRY_BYTES_MAX);
             contents.insert(name, bytes.map_err(|error| cannot_save(&path, error))?);
-        } else if metadata.is_dir() && !path.ends_with(".git") && !holds_queue(&path) {
-            collect(&path, &name, contents, remaining_bytes)?;
+        } else if metadata.is_dir() && !path.ends_with(".git") && !contains_queue_data(&path) {
+            collect_files(&path, &name, contents, remaining_bytes)?;
         } else {
             eprintln!(
                 "postroad: skipped {}: it is not configuration",

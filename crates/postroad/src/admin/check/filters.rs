@@ -3,7 +3,7 @@
 use resource::{BlockListAction, BlockListSettings, MilterFailure, MilterMail, MilterSettings};
 use serde_json::{Value, json};
 
-pub fn milter(milter: &MilterSettings) -> String {
+pub fn describe_milter(milter: &MilterSettings) -> String {
     let message = match milter.mail {
         MilterMail::All => "message",
         MilterMail::Inbound => "inbound message",
@@ -28,7 +28,7 @@ pub fn milter_json(milter: &MilterSettings) -> Value {
             "on_failure": milter.on_failure, "timeout_seconds": milter.timeout.as_secs() })
 }
 
-pub fn block_list(list: &BlockListSettings) -> String {
+pub fn describe_block_list(list: &BlockListSettings) -> String {
     let answers: Vec<String> = list.answers.iter().map(ToString::to_string).collect();
     let with = match answers.is_empty() {
         true => String::new(),

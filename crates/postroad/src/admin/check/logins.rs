@@ -3,19 +3,22 @@
 use prost::Message;
 use resource::document::DomainBody;
 use resource::{
-    Account, AuthUse, Catalog, Compiled, DocumentKind, ListenerSettings, OAuthCredential, Route,
-    SmartHost,
+    Account, AuthUse, Catalog, CompiledResources, DocumentKind, ListenerSettings, OAuthCredential,
+    Route, SmartHost,
 };
 use serde_json::{Value, json};
 
-use super::meaning::{OTHER_DOMAIN, describe_target};
+use super::summary::{UNDECLARED_DOMAIN, describe_target};
 
 /// Returns the sender domains that have their own smart hosts, each with a description of those
 /// hosts.
-pub fn domain_smart_hosts(compiled: &Compiled, catalog: &Catalog) -> Vec<(String, String)> {
+pub fn domain_smart_hosts(
+    compiled: &CompiledResources,
+    catalog: &Catalog,
+) -> Vec<(String, String)> {
     let documents = compiled.documents.iter();
     let domains = documents.filter(|one| one.key.kind == DocumentKind::RelayDomain);
-    let ways = domains.filter_map(|one| {
+    let routes = domains.filter_map(|one| {
         let body = DomainBody::decode(&*one.body).ok()?;
         let has_own =
             |outbound: &resource::document::OutboundBody| !outbound.smart_hosts.is_empty();
@@ -23,16 +26,16 @@ pub fn domain_smart_hosts(compiled: &Compiled, catalog: &Catalog) -> Vec<(String
             .as_ref()
             .filter(|outbound| has_own(outbound))?;
         let (tenant, domain) = (&body.tenant, Some(body.domain.as_str()));
-        match catalog.route_from(OTHER_DOMAIN, u64::MAX, tenant, domain) {
-            Route::SmartHosts(hosts) => Some((body.domain.clone(), smart_hosts(&hosts))),
+        match catalog.route_from(UNDECLARED_DOMAIN, u64::MAX, tenant, domain) {
+            Route::SmartHosts(hosts) => Some((body.domain.clone(), describe_smart_hosts(&hosts))),
             _ => None,
         }
     });
-    ways.collect()
+    routes.collect()
 }
 
 /// Describes the smart hosts in order, with their credentials.
-pub fn smart_hosts(hosts: &[SmartHost]) -> String {
+pub fn describe_smart_hosts(hosts: &[SmartHost]) -> String {
     let host = |host: &SmartHost| {
         let login = match &host.login {
             None => String::new(),
@@ -89,7 +92,7 @@ pub fn account_json(account: &Account) -> Value {
 }
 
 /// Describes a listener as text.
-pub fn listener(listener: &ListenerSettings) -> String {
+pub fn describe_listener(listener: &ListenerSettings) -> String {
     let logins = match listener.auth {
         AuthUse::Off => "no logins",
         AuthUse::Optional => "logins",

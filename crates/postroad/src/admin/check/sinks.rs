@@ -1,4 +1,4 @@
-//! Describes EventSinks for `check` and `get`.
+//! Describes webhooks (EventSinks) for `postroad check` and `postroad get`.
 
 use resource::Sink;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ fn kinds(sink: &Sink) -> Vec<&'static str> {
 }
 
 /// Describes an EventSink as text.
-pub fn line(sink: &Sink) -> String {
+pub fn describe_sink(sink: &Sink) -> String {
     let kinds = match sink.kinds.is_empty() {
         true => "all".to_owned(),
         false => kinds(sink).join(", "),

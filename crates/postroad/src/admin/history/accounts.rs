@@ -13,7 +13,7 @@ use message::Ulid;
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HistoryClient};
 
-use super::text::time;
+use super::text::format_time;
 use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
 use crate::admin::progress::Progress;
 use crate::settings::history::Column;
@@ -21,18 +21,19 @@ use crate::settings::history::Column;
 /// Maximum cached queue items, about 40 MB. The cache is cleared when full.
 const CACHED_ITEMS_MAX: usize = 250_000;
 
-/// The principal of an `accepted` event, such as `account shop@default of default`. It is empty
-/// for inbound mail and bounces, and if the event is not in the history.
+/// The authenticated sender recorded in an `accepted` event, such as `account shop@default of
+/// default`. Empty for inbound mail and bounces, and if the event is not in the history.
 #[derive(Clone, Default)]
 pub struct Principal(Arc<str>);
 
 impl Principal {
-    /// The user name and the tenant, if it is an account.
+    /// Returns the user name and the tenant, if the principal is an account.
     fn account(&self) -> Option<(&str, &str)> {
         self.0.strip_prefix("account ")?.split_once(" of ")
     }
 
-    /// Whether it is this account. The `@TENANT` of a default user name may be left out.
+    /// Returns whether the principal is the account `name`. The `@TENANT` suffix of a default user
+    /// name may be omitted.
     pub fn is_account(&self, name: &str) -> bool {
         self.account().is_some_and(|(user, tenant)| {
             let (user, name) = (user.to_lowercase(), name.to_lowercase());
@@ -41,10 +42,11 @@ impl Principal {
     }
 }
 
-/// Reads events together with their principals.
+/// Reads history events together with the authenticated sender (principal) of each event's message.
 pub struct AccountReader {
     history: HistoryClient,
-    /// By queue id and item number. `None`: the `accepted` event is not in the history.
+    /// Principals by queue ID and item number. `None` means that the `accepted` event is not in the
+    /// history.
     cache: RefCell<HashMap<(Ulid, u32), Option<Principal>>>,
     has_warned: Cell<bool>,
 }
@@ -59,7 +61,7 @@ impl AccountReader {
         }
     }
 
-    /// The next page of a shard, and the cursor after it.
+    /// Returns a shard's next page of events with their principals, and the cursor after the page.
     pub async fn read(
         &self,
         after: EventId,
@@ -77,7 +79,7 @@ impl AccountReader {
             if self.cache.borrow().len() >= CACHED_ITEMS_MAX {
                 self.cache.borrow_mut().clear();
             }
-            self.remember(&event);
+            self.cache_principal(&event);
             if event.kind == Kind::Gap {
                 found.push((event, Principal::default()));
             } else if filter.kinds.is_empty() || filter.kinds.contains(&event.kind) {
@@ -88,7 +90,7 @@ impl AccountReader {
         Ok((found, page.next))
     }
 
-    fn remember(&self, event: &Event) {
+    fn cache_principal(&self, event: &Event) {
         if let Detail::Acceptance(acceptance) = &event.detail {
             let principal = Principal(acceptance.principal.clone());
             let key = (event.message, event.item);
@@ -106,7 +108,7 @@ impl AccountReader {
                 ..Filter::default()
             };
             for accepted in self.history.find(&filter, HISTORY_EVENTS_MAX).await? {
-                self.remember(&accepted);
+                self.cache_principal(&accepted);
             }
         }
         let principal = self.cache.borrow_mut().entry(key).or_default().clone();
@@ -121,7 +123,7 @@ impl AccountReader {
     }
 }
 
-/// Builds a report that filters or groups by account. `by` replaces `query.by`.
+/// Builds a statistics report that filters or groups by account. `by` replaces `query.by`.
 pub async fn report(
     history: HistoryClient,
     query: &ReportQuery,
@@ -130,7 +132,7 @@ pub async fn report(
 ) -> Result<Table, CallError> {
     // A regular report supplies the covered time span and its gaps.
     let coverage = ReportQuery {
-        by: vec![Dimension::Tenant],
+        group_by: vec![Dimension::Tenant],
         ..query.clone()
     };
     let mut table = history.report(&coverage).await?;
@@ -171,7 +173,7 @@ pub async fn report(
 }
 
 fn cell(column: Column, event: &Event, principal: &Principal) -> String {
-    let hour = || time(event.time_ms / HOUR_MS * HOUR_MS);
+    let hour = || format_time(event.time_ms / HOUR_MS * HOUR_MS);
     match column {
         Column::Account => principal.account().unwrap_or_default().0.to_owned(),
         Column::Stored(Dimension::Domain) => event.domain().to_ascii_lowercase(),

@@ -10,17 +10,17 @@ use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
 use super::accounts::AccountReader;
-use super::text::{detail, or_fallback, time};
+use super::text::{format_detail, format_time, or_fallback};
 use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
 use crate::admin::connect;
 use crate::admin::names::{self, Selection};
-use crate::admin::table::plain;
+use crate::admin::table::sanitize;
 use crate::failure::Failure;
 use crate::out;
 use crate::settings::Output;
 use crate::settings::history::Log;
 
-/// Events shown without `--since` and `--limit`: a few screens.
+/// Number of events shown when neither `--since` nor `--limit` is given: a few screens.
 const LIMIT_DEFAULT: usize = 100;
 
 /// Prints past events, and with `--follow` new ones.
@@ -44,7 +44,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
         filter.since_ms = end_ms
             .unwrap_or_else(util::clock::unix_ms)
             .saturating_sub(HOUR_MS);
-        let since = time(filter.since_ms);
+        let since = format_time(filter.since_ms);
         eprintln!("these are the events since {since}; use --since for more");
     }
     let client = connect(&settings.connection)?;
@@ -55,10 +55,11 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
             .account
             .map(|name| (name, AccountReader::new(client.history()))),
         output: settings.output,
-        printed: Cell::new(false),
-        unreachable: Cell::new(false),
+        has_printed: Cell::new(false),
+        outage_reported: Cell::new(false),
     };
-    // These cursors divide past events from new ones, so that none is skipped or printed twice.
+    // Record each shard's current end position. It separates past events from new ones, so that
+    // none is skipped or printed twice.
     let ends = printer.seek(u64::MAX).await?;
     match limit {
         Some(0) => {}
@@ -72,7 +73,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
         }
         None => printer.print_until(&ends).await?,
     }
-    if !printer.printed.get() || printer.filter.classes.len() > 1 {
+    if !printer.has_printed.get() || printer.filter.classes.len() > 1 {
         let recipient = printer.filter.recipient.as_deref();
         let selection = Selection {
             tenant: printer.filter.tenant.as_deref(),
@@ -80,7 +81,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
             destination: recipient.and_then(|to| to.strip_prefix('@')),
             provider: None,
         };
-        names::warn(&client, selection).await;
+        names::warn_about_unknown_names(&client, selection).await;
     }
     if settings.follow {
         let followers = ends
@@ -88,7 +89,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
             .map(|cursor| Box::pin(printer.follow(cursor)));
         return select_all(followers).await.0;
     }
-    if !printer.printed.get() {
+    if !printer.has_printed.get() {
         eprintln!("no event matches");
     }
     Ok(())
@@ -97,12 +98,12 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
 struct Printer {
     history: HistoryClient,
     filter: Filter,
-    /// The value of `--account`.
+    /// The account name given with `--account`, and the reader that finds each event's account.
     account: Option<(String, AccountReader)>,
     output: Output,
-    printed: Cell<bool>,
-    /// Whether the current outage has been reported.
-    unreachable: Cell<bool>,
+    has_printed: Cell<bool>,
+    /// Whether the user has been warned about the current queue outage.
+    outage_reported: Cell<bool>,
 }
 
 /// One shard's past events that remain to be printed.
@@ -113,7 +114,7 @@ struct Backlog {
 }
 
 impl Printer {
-    /// A cursor for each shard, in the order of shards.
+    /// Returns each shard's history cursor at `time_ms`, in shard order.
     async fn seek(&self, time_ms: u64) -> Result<Vec<EventId>, CallError> {
         let shards = self.history.shards().await?;
         try_join_all(
@@ -124,7 +125,7 @@ impl Printer {
         .await
     }
 
-    /// The selected events of a shard's next page, and the cursor after it.
+    /// Returns the matching events of a shard's next page, and the cursor after the page.
     async fn read(
         &self,
         after: EventId,
@@ -142,7 +143,7 @@ impl Printer {
         Ok((events.into_iter().map(|(event, _)| event).collect(), next))
     }
 
-    /// Merges the shards by time.
+    /// Prints the past events of all shards up to the cursors `ends`, merged by time.
     async fn print_until(&self, ends: &[EventId]) -> Result<(), CallError> {
         let starts = self.seek(self.filter.since_ms).await?;
         let spans = starts.into_iter().zip(ends);
@@ -186,13 +187,13 @@ impl Printer {
         while !out::is_closed() {
             match self.read(cursor, HISTORY_WAIT_MAX).await {
                 Ok((events, next)) => {
-                    self.unreachable.set(false);
+                    self.outage_reported.set(false);
                     events.iter().for_each(|event| self.print(event));
                     cursor = next;
                 }
-                Err(error @ CallError::GaveUp { .. }) => {
-                    if !self.unreachable.replace(true) {
-                        eprintln!("postroad: {}; still trying", plain(&error.to_string()));
+                Err(error @ CallError::TimedOut { .. }) => {
+                    if !self.outage_reported.replace(true) {
+                        eprintln!("postroad: {}; still trying", sanitize(&error.to_string()));
                     }
                 }
                 Err(error) => return Err(error.into()),
@@ -202,16 +203,16 @@ impl Printer {
     }
 
     fn print(&self, event: &Event) {
-        self.printed.set(true);
+        self.has_printed.set(true);
         match self.output {
             Output::Json => println!("{}", event.to_json()),
-            Output::Table => println!("{}", plain(line(event).trim_end())),
+            Output::Table => println!("{}", sanitize(line(event).trim_end())),
         }
     }
 }
 
 fn line(event: &Event) -> String {
-    let mut line = format!("{}  {:11}  ", time(event.time_ms), event.kind);
+    let mut line = format!("{}  {:11}  ", format_time(event.time_ms), event.kind);
     if event.kind != Kind::Gap {
         line += &format!(
             "{}  {} -> {}  ",
@@ -223,6 +224,6 @@ fn line(event: &Event) -> String {
     if let Some(attempt) = event.attempt().filter(|attempt| !attempt.host.is_empty()) {
         line += &format!("{}: ", attempt.host);
     }
-    line += &detail(event);
+    line += &format_detail(event);
     line
 }

@@ -17,12 +17,12 @@ pub mod timeline;
 pub mod trace;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Events in one read. A page of every shard may be in memory at once.
+/// Maximum events per history read. One page of every shard may be in memory at once.
 const PAGE_EVENTS: usize = 1_000;
 /// Delay after reading from a replica that lags behind the previously queried one.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
-/// The events that the flags select.
+/// Builds the event filter from the command-line search flags.
 pub fn filter(search: Search) -> Result<Filter, Failure> {
     let (since_ms, until_ms) = time_span(search.since, search.until)?;
     Ok(Filter {
@@ -35,7 +35,7 @@ pub fn filter(search: Search) -> Result<Filter, Failure> {
     })
 }
 
-/// Start and end in milliseconds; 0 leaves either open.
+/// Converts `--since` and `--until` to Unix milliseconds. 0 means unbounded.
 pub fn time_span(since: Option<Moment>, until: Option<Moment>) -> Result<(u64, u64), Failure> {
     let now = unix_ms();
     let since_ms = since.map_or(0, |since| since.at_ms(now));

@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use suppression::file::escape_cell;
 
 use super::accounts;
-use super::text::{detail, duration, or_fallback, time};
+use super::text::{format_detail, format_duration, format_time, or_fallback};
 use crate::admin::names::{self, Selection};
-use crate::admin::table::{plain, table};
+use crate::admin::table::{sanitize, table};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::history::{Column, Report, ReportOutput};
 
-/// Rows of a table by domain without `--top`: one screen.
+/// Number of rows in a table grouped by domain when `--top` is not given: one screen.
 const TOP_DEFAULT: usize = 50;
 const PERCENTILES: [f64; 3] = [50.0, 95.0, 99.0];
 
@@ -45,7 +45,7 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
         Column::Account => None,
     });
     let query = ReportQuery {
-        by: stored.collect(),
+        group_by: stored.collect(),
         tenant,
         domain,
         class,
@@ -66,7 +66,7 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
             destination: query.domain.as_deref(),
             provider: None,
         };
-        names::warn(&client, selection).await;
+        names::warn_about_unknown_names(&client, selection).await;
     }
     sort_by_time(&by, &mut report);
     match output {
@@ -92,9 +92,9 @@ pub fn sort_by_time(by: &[impl PartialEq<Dimension>], report: &mut Table) {
 }
 
 /// A percentile of the time from acceptance to delivery; `-` if nothing was delivered.
-pub fn delay(counts: &Counts, percent: f64) -> String {
+pub fn format_latency_percentile(counts: &Counts, percent: f64) -> String {
     let ms = counts.latency.percentile_ms(percent);
-    ms.map_or("-".into(), duration)
+    ms.map_or("-".into(), format_duration)
 }
 
 fn has_more(report: &Table) -> bool {
@@ -114,17 +114,17 @@ pub fn notes(query: &ReportQuery, report: &Table) -> String {
     if report.since_ms > query.since_ms {
         text += &format!(
             "Counts before {} are incomplete, because retention has removed events.\n",
-            time(report.since_ms)
+            format_time(report.since_ms)
         );
     }
     for gap in &report.gaps {
-        text += &format!("gap: {}\n", plain(&detail(gap)));
+        text += &format!("gap: {}\n", sanitize(&format_detail(gap)));
     }
     text
 }
 
 fn to_table(by: &[impl Display], report: &Table) -> String {
-    // The rarer kinds get a column only if they occur.
+    // Rare event kinds get a column only if they occur.
     let mut kinds = Kind::ALL.to_vec();
     kinds.retain(|kind| *kind <= Kind::Expired || report.total.by_kind(*kind) > 0);
     let names = by
@@ -138,7 +138,7 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
     let row = |mut cells: Vec<String>, counts: &Counts| {
         cells.resize(by.len(), String::new());
         cells.extend(kinds.iter().map(|kind| counts.by_kind(*kind).to_string()));
-        cells.extend(PERCENTILES.map(|percent| delay(counts, percent)));
+        cells.extend(PERCENTILES.map(|percent| format_latency_percentile(counts, percent)));
         cells.push(bounce_reasons(counts));
         cells
     };
@@ -146,7 +146,7 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
     for (key, counts) in &report.rows {
         rows.push(row(
             key.iter()
-                .map(|value| plain(or_fallback(value, "-")))
+                .map(|value| sanitize(or_fallback(value, "-")))
                 .collect(),
             counts,
         ));
@@ -155,8 +155,8 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
     let heading: Vec<&str> = heading.iter().map(String::as_str).collect();
     format!(
         "from {} to {}\n\n{}",
-        time(report.since_ms),
-        time(report.until_ms),
+        format_time(report.since_ms),
+        format_time(report.until_ms),
         table(&heading, &rows)
     )
 }
@@ -177,8 +177,9 @@ fn bounce_reasons(counts: &Counts) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-/// The figures of a row, under the names that JSON and CSV share.
-fn figures(counts: &Counts) -> Vec<(String, Option<u64>)> {
+/// Returns the counts and latency percentiles of a report row, with the column names that JSON and
+/// CSV share.
+fn row_values(counts: &Counts) -> Vec<(String, Option<u64>)> {
     let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Gap);
     kinds
         .map(|kind| (kind.to_string(), Some(counts.by_kind(kind))))
@@ -201,14 +202,14 @@ fn to_json(by: &[Column], report: &Table) -> Value {
             .iter()
             .zip(key)
             .map(|(by, value)| (by.to_string(), json!(value)));
-        let figures = figures(counts)
+        let figures = row_values(counts)
             .into_iter()
             .map(|(name, figure)| (name, json!(figure)));
         Value::Object(key.chain(figures).collect())
     };
     let gaps: Value = report.gaps.iter().map(Event::to_json).collect();
     let mut all = json!({
-        "since": time(report.since_ms), "until": time(report.until_ms), "total": object(&[], &report.total),
+        "since": format_time(report.since_ms), "until": format_time(report.until_ms), "total": object(&[], &report.total),
         "more": has_more(report), "gaps": gaps,
     });
     all["rows"] = report
@@ -219,18 +220,19 @@ fn to_json(by: &[Column], report: &Table) -> Value {
     all
 }
 
-/// Keys are escaped, so that a spreadsheet does not run them as formulas.
+/// Formats the report as CSV. Grouping keys are escaped, so that a spreadsheet does not run them as
+/// formulas.
 pub fn to_csv(by: &[impl Display], report: &Table) -> std::io::Result<String> {
     let mut writer = csv::Writer::from_writer(Vec::new());
-    let names = figures(&report.total).into_iter().map(|(name, _)| name);
+    let names = row_values(&report.total).into_iter().map(|(name, _)| name);
     writer.write_record(by.iter().map(ToString::to_string).chain(names))?;
     for (key, counts) in &report.rows {
-        let figures = figures(counts)
+        let figures = row_values(counts)
             .into_iter()
             .map(|(_, figure)| figure.map(|n| n.to_string()).unwrap_or_default());
         writer.write_record(
             key.iter()
-                .map(|value| escape_cell(&plain(value)))
+                .map(|value| escape_cell(&sanitize(value)))
                 .chain(figures),
         )?;
     }

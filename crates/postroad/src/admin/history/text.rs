@@ -1,30 +1,31 @@
-//! Formats the parts of an event as text. Callers pass the results through `plain` before printing.
+//! Formats the parts of an event as text. Callers must replace control characters with `plain`
+//! before printing.
 
 use events::{Attempt, Detail, Event};
 
-use crate::admin::table::span;
+use crate::admin::table::format_span;
 
-/// RFC 3339 in UTC, to the second.
-pub fn time(ms: u64) -> String {
+/// Formats Unix milliseconds as RFC 3339 in UTC, to the second.
+pub fn format_time(ms: u64) -> String {
     let time = jiff::Timestamp::from_second((ms / 1_000) as i64);
     time.unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
 /// Formats a future time with its offset from now: `2026-11-03T14:00:00Z (in 5m 0s)`.
-pub fn time_ahead(at_ms: u64, now_ms: u64) -> String {
+pub fn format_future_time(at_ms: u64, now_ms: u64) -> String {
     format!(
         "{} (in {})",
-        time(at_ms),
-        span(at_ms.saturating_sub(now_ms))
+        format_time(at_ms),
+        format_span(at_ms.saturating_sub(now_ms))
     )
 }
 
 /// Formats a duration, like `38ms`, `2.5s` or `12m 5s`.
-pub fn duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms}ms"),
         1_000..10_000 => format!("{:.1}s", ms as f64 / 1_000.0),
-        _ => span(ms),
+        _ => format_span(ms),
     }
 }
 
@@ -34,7 +35,7 @@ pub fn or_fallback<'a>(text: &'a str, fallback: &'a str) -> &'a str {
 }
 
 /// Returns the host's reply, or the error if there was none.
-pub fn reply(attempt: &Attempt) -> String {
+pub fn format_reply(attempt: &Attempt) -> String {
     let Attempt {
         code,
         enhanced,
@@ -49,15 +50,15 @@ pub fn reply(attempt: &Attempt) -> String {
 }
 
 /// Describes an event's details, excluding its kind.
-pub fn detail(event: &Event) -> String {
+pub fn format_detail(event: &Event) -> String {
     match &event.detail {
         Detail::None => String::new(),
-        Detail::Acceptance(it) if it.is_report => "a delivery report of this relay".into(),
+        Detail::Acceptance(it) if it.is_dsn => "a delivery report of this relay".into(),
         Detail::Acceptance(it) => it.principal.to_string(),
-        Detail::Attempt(it) if it.corrects => {
-            format!("{} (replaces the earlier failure)", reply(it))
+        Detail::Attempt(it) if it.supersedes_failure => {
+            format!("{} (replaces the earlier failure)", format_reply(it))
         }
-        Detail::Attempt(it) => reply(it),
+        Detail::Attempt(it) => format_reply(it),
         Detail::Action { actor, reason } => {
             let colon = if reason.is_empty() { "" } else { ": " };
             format!("by {}{colon}{reason}", or_fallback(actor, "the relay"))
@@ -70,12 +71,12 @@ pub fn detail(event: &Event) -> String {
         Detail::Gap(it) => {
             let since = match it.since_ms {
                 0 => String::new(),
-                ms => format!(" from {}", time(ms)),
+                ms => format!(" from {}", format_time(ms)),
             };
             format!(
                 "events of shard {} are missing{since} until {}: {}",
                 event.id.shard,
-                time(event.time_ms),
+                format_time(event.time_ms),
                 it.cause
             )
         }

@@ -11,29 +11,30 @@ use proto::v1::{ItemSummary, ShowResponse, Verdict};
 use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
-use super::text::{detail, duration, or_fallback, reply, time};
+use super::text::{format_detail, format_duration, format_reply, format_time, or_fallback};
 use crate::admin::item;
-use crate::admin::table::{plain, table};
+use crate::admin::table::{sanitize, table};
 
 const HEADING: [&str; 8] = [
     "TIME", "EVENT", "NODE", "HOST", "ADDRESS", "TLS", "TOOK", "DETAIL",
 ];
 
-/// What is known about one message.
+/// The events and current queue state of one message, by recipient.
 pub struct Timeline {
     message: Ulid,
     /// The recipients, keyed by queue item number and address.
     recipients: BTreeMap<(u32, String), Recipient>,
-    /// The gaps that may hide events of this message.
+    /// Gap events, which mark spans of missing history that may hide events of this message.
     pub gaps: Vec<Event>,
     /// The message has more events than one search returns.
     pub truncated: bool,
 }
 
-/// What happened to the message for one recipient.
+/// The status and events of a message for one recipient.
 pub struct RecipientTrace<'a> {
     pub address: &'a str,
-    /// A kind of event, or `waiting`, `sending`, `held` or `unknown`.
+    /// The name of the deciding event's kind, or `describe_pending`, `sending`, `held` or
+    /// `unknown`.
     pub status: &'static str,
     pub verdict: String,
     /// Whether the events start with the `Accepted` event.
@@ -49,7 +50,8 @@ struct Recipient {
 }
 
 impl Timeline {
-    /// `events` is the result of a search for this message, oldest first.
+    /// Builds the timeline from `events`, the result of a history search for this message, oldest
+    /// first.
     pub fn new(message: Ulid, events: Vec<Event>) -> Timeline {
         let truncated = events.len() >= HISTORY_EVENTS_MAX;
         let (mut gaps, events): (Vec<_>, Vec<_>) = events
@@ -71,9 +73,13 @@ impl Timeline {
     }
 
     /// Adds the queue's current state for the recipients that match the filter.
-    pub fn with_queue(mut self, shown: &ShowResponse, filter: &Filter) -> Timeline {
-        for recipient in &shown.recipients {
-            let Some(item) = shown.items.iter().find(|item| item.item == recipient.item) else {
+    pub fn with_queue_state(mut self, response: &ShowResponse, filter: &Filter) -> Timeline {
+        for recipient in &response.recipients {
+            let Some(item) = response
+                .items
+                .iter()
+                .find(|item| item.item == recipient.item)
+            else {
                 continue;
             };
             let event = Event {
@@ -112,8 +118,9 @@ impl Timeline {
         !self.is_empty() && self.recipients.values().all(is_known)
     }
 
-    /// Returns the one-word outcome that the queue uses for a finished message.
-    pub fn ending(&self) -> &'static str {
+    /// Returns the overall outcome in the queue's terms: `delivered`, `failed`, `dropped` or
+    /// `unknown`.
+    pub fn overall_outcome(&self) -> &'static str {
         let ends = self
             .recipients
             .values()
@@ -142,20 +149,20 @@ impl Timeline {
         }
     }
 
-    /// The lines that name the message.
+    /// Formats the heading: the message's queue ID, state, sender and Message-ID.
     pub fn heading(&self) -> String {
         let mut text = format!("message {} ({})\n", self.message, self.state());
         if let Some(first) = self.recipients.values().find_map(|it| it.events.first()) {
             let (sender, id) = (
                 item::sender(&first.sender),
-                plain(or_fallback(&first.message_id, "none")),
+                sanitize(or_fallback(&first.message_id, "none")),
             );
             text += &format!("from {sender}, Message-ID {id}\n");
         }
         text
     }
 
-    /// The recipients, by item and address.
+    /// Returns each recipient's status and events, ordered by queue item and address.
     pub fn traces(&self) -> Vec<RecipientTrace<'_>> {
         let traces = self.recipients.iter().map(|((_, address), recipient)| {
             let (status, verdict) = recipient.verdict();
@@ -170,16 +177,20 @@ impl Timeline {
         traces.collect()
     }
 
-    /// A paragraph for each recipient and each gap.
-    pub fn steps(&self) -> String {
+    /// Formats one paragraph for each recipient and for each gap in the event history.
+    pub fn format_recipients(&self) -> String {
         let mut text = String::new();
         for ((_, address), recipient) in &self.recipients {
             let (status, verdict) = recipient.verdict();
-            text += &format!("\n{}: {status}. {}\n", plain(address), plain(&verdict));
+            text += &format!(
+                "\n{}: {status}. {}\n",
+                sanitize(address),
+                sanitize(&verdict)
+            );
             if !recipient.has_start() {
                 text += "  Its first steps are not available.\n";
             }
-            let rows: Vec<_> = recipient.events.iter().map(step).collect();
+            let rows: Vec<_> = recipient.events.iter().map(event_row).collect();
             if !rows.is_empty() {
                 text.extend(
                     table(&HEADING, &rows)
@@ -194,7 +205,7 @@ impl Timeline {
             );
         }
         for gap in &self.gaps {
-            text += &format!("\ngap: {}\n", plain(&detail(gap)));
+            text += &format!("\ngap: {}\n", sanitize(&format_detail(gap)));
         }
         text
     }
@@ -237,11 +248,11 @@ impl Recipient {
         attempts.next_back()?.redirected_to()
     }
 
-    /// A status word, and a sentence.
+    /// Returns the recipient's one-word status and a sentence that explains it.
     fn verdict(&self) -> (&'static str, String) {
         let (status, mut sentence) = match (self.outcome(), &self.queued) {
             (Some(event), _) => (event.kind.as_str(), describe_outcome(event)),
-            (None, Some(queued)) => waiting(queued, self.events.is_empty()),
+            (None, Some(queued)) => describe_pending(queued, self.events.is_empty()),
             (None, None) => (
                 "unknown",
                 "It is no longer queued, and the history does not have the result.".into(),
@@ -264,8 +275,11 @@ impl Recipient {
     }
 }
 
-fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) {
-    let (due, expires) = (time(item::due_ms(queued)), time(queued.expires_ms));
+fn describe_pending(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) {
+    let (due, expires) = (
+        format_time(item::due_ms(queued)),
+        format_time(queued.expires_ms),
+    );
     let (status, mut sentence) = match queued.state.as_str() {
         "Held" => ("held", "It waits for `postroad queue release`.".into()),
         "Leased" => (
@@ -280,7 +294,7 @@ fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) 
             format!("The next attempt is due at {due}, and it expires at {expires}."),
         ),
     };
-    // Host pauses produce no event, so take the reason from the queue.
+    // A backoff from a host produces no event, so take the reason from the queue item.
     if without_steps || !queued.paused.is_empty() {
         sentence += &format!(" Reason: {}.", item::reason(queued));
     }
@@ -290,11 +304,12 @@ fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) 
 fn describe_outcome(event: &Event) -> String {
     let attempt = event.attempt().cloned().unwrap_or_default();
     let host = or_fallback(&attempt.host, "the next hop");
-    let after = duration(event.time_ms.saturating_sub(event.accepted_ms));
+    let after = format_duration(event.time_ms.saturating_sub(event.accepted_ms));
     match event.kind {
-        // Mail to a return path domain that is not forwarded.
+        // Feedback mail (bounces and complaints) to a return path domain, which the relay consumed
+        // instead of forwarding.
         Kind::Delivered if attempt.host.is_empty() && &*event.class == "feedback" => {
-            format!("The relay did not send it on: {}.", reply(&attempt))
+            format!("The relay did not send it on: {}.", format_reply(&attempt))
         }
         Kind::Delivered => match attempt.redirected_to() {
             Some(to) => format!("The server of {to} ({host}) took it after {after}."),
@@ -309,7 +324,7 @@ fn describe_outcome(event: &Event) -> String {
         }
         Kind::Bounced => format!(
             "It will not be tried again: {}.",
-            reply(&attempt).trim_end_matches('.')
+            format_reply(&attempt).trim_end_matches('.')
         ),
         Kind::Expired => format!("The relay gave up after {after}."),
         Kind::Suppressed => {
@@ -317,14 +332,14 @@ fn describe_outcome(event: &Event) -> String {
         }
         Kind::LateBounce => "The next hop took it, but a failure report came back.".into(),
         Kind::Complained => "It arrived, and the recipient reported it as unwanted.".into(),
-        _ => format!("It was {} {}.", event.kind, detail(event)),
+        _ => format!("It was {} {}.", event.kind, format_detail(event)),
     }
 }
 
 /// The host, address, TLS and duration of an event's connection. Unknown parts are empty.
-pub fn connection(event: &Event) -> (&str, &str, &str, String) {
+pub fn connection_details(event: &Event) -> (&str, &str, &str, String) {
     match &event.detail {
-        Detail::Acceptance(it) if !it.is_report => (
+        Detail::Acceptance(it) if !it.is_dsn => (
             "",
             &*it.client_address,
             or_fallback(&it.tls, "none"),
@@ -336,16 +351,16 @@ pub fn connection(event: &Event) -> (&str, &str, &str, String) {
                 &*it.host,
                 &*it.address,
                 tls,
-                duration(it.duration_ms.into()),
+                format_duration(it.duration_ms.into()),
             )
         }
         _ => ("", "", "", String::new()),
     }
 }
 
-fn step(event: &Event) -> Vec<String> {
-    let (host, address, tls, took) = connection(event);
-    let (time, detail) = (time(event.time_ms), detail(event));
+fn event_row(event: &Event) -> Vec<String> {
+    let (host, address, tls, took) = connection_details(event);
+    let (time, detail) = (format_time(event.time_ms), format_detail(event));
     let cells: [&str; 8] = [
         &time,
         event.kind.as_str(),
@@ -356,7 +371,7 @@ fn step(event: &Event) -> Vec<String> {
         &took,
         &detail,
     ];
-    cells.map(|cell| plain(or_fallback(cell, "-"))).into()
+    cells.map(|cell| sanitize(or_fallback(cell, "-"))).into()
 }
 
 #[cfg(test)]
@@ -385,12 +400,12 @@ mod tests {
         ] {
             let timeline = Timeline::new(Ulid::nil(), kinds.map(event).into());
             assert_eq!(timeline.to_json()["recipients"][0]["status"], status);
-            assert_eq!(timeline.ending(), ending);
+            assert_eq!(timeline.overall_outcome(), ending);
         }
     }
 
     #[test]
-    fn no_server_is_named_for_returned_mail_that_the_relay_kept() {
+    fn consumed_feedback_mail_names_no_server() {
         let sentence = |host: &str| {
             describe_outcome(&Event {
                 class: "feedback".into(),
@@ -420,7 +435,7 @@ mod tests {
             Ulid::nil(),
             vec![gap(1_000), event(Kind::Accepted), gap(9_000)],
         )
-        .steps();
+        .format_recipients();
         assert_eq!(text.matches("gap: ").count(), 1, "{text}");
         assert!(
             text.contains("missing until 1970-01-01T00:00:09Z"),
@@ -447,7 +462,7 @@ mod tests {
             ..event(Kind::Bounced)
         };
         let timeline = Timeline::new(Ulid::nil(), vec![bounce]);
-        for text in [timeline.heading(), timeline.steps()] {
+        for text in [timeline.heading(), timeline.format_recipients()] {
             assert!(
                 text.contains("?[2J?  forged") && !text.contains(['\x1b', '\u{9b}', '\r']),
                 "{text:?}"

@@ -9,9 +9,9 @@ use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
-use super::text::detail;
+use super::text::format_detail;
 use super::timeline::Timeline;
-use crate::admin::table::plain;
+use crate::admin::table::sanitize;
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::history::Trace;
@@ -21,7 +21,8 @@ use crate::settings::{MessageSelector, Output};
 const EVENTS_PER_MESSAGE: usize = 200;
 /// Timelines fetched at once. Queue nodes run only a few searches at a time.
 const CONCURRENCY: usize = 4;
-/// The history is written a moment after the queue changes.
+/// Delay before searching the history again, because events are written shortly after the queue
+/// changes.
 const HISTORY_LAG: Duration = Duration::from_millis(200);
 
 /// The result of a search.
@@ -30,7 +31,7 @@ struct SearchResult {
     /// Pairs of acceptance time (0 if unknown) and message id.
     messages: Vec<(u64, Ulid)>,
     gaps: Vec<Event>,
-    /// Further messages may match.
+    /// Whether more messages may match than were returned.
     more: bool,
 }
 
@@ -66,7 +67,7 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     };
     let fetches = stream::iter(messages).map(|(since_ms, message)| {
         // The time span selects messages but does not truncate their timelines.
-        fetch(
+        fetch_timeline(
             &client,
             message,
             Filter {
@@ -88,12 +89,14 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     } else {
         let mut parts: Vec<String> = timelines
             .iter()
-            .map(|it| format!("{}{}", it.heading(), it.steps()))
+            .map(|it| format!("{}{}", it.heading(), it.format_recipients()))
             .collect();
-        parts.extend(
-            gaps.iter()
-                .map(|gap| format!("A gap may hide messages: {}\n", plain(&detail(gap)))),
-        );
+        parts.extend(gaps.iter().map(|gap| {
+            format!(
+                "A gap may hide messages: {}\n",
+                sanitize(&format_detail(gap))
+            )
+        }));
         print!("{}", parts.join("\n"));
         if more {
             eprintln!("older messages may match too; raise --limit or set --until");
@@ -141,18 +144,22 @@ async fn search(
     Ok(found)
 }
 
-async fn fetch(client: &QueueClient, message: Ulid, filter: Filter) -> Result<Timeline, Failure> {
+async fn fetch_timeline(
+    client: &QueueClient,
+    message: Ulid,
+    filter: Filter,
+) -> Result<Timeline, Failure> {
     let history = client.history();
     let timeline = Timeline::new(message, history.find(&filter, HISTORY_EVENTS_MAX).await?);
     if timeline.is_complete() {
         return Ok(timeline);
     }
-    let shown = client.admin().show(message).await?;
-    let timeline = timeline.with_queue(&shown, &filter);
-    if timeline.is_complete() || !shown.found {
+    let response = client.admin().show(message).await?;
+    let timeline = timeline.with_queue_state(&response, &filter);
+    if timeline.is_complete() || !response.found {
         return Ok(timeline);
     }
     tokio::time::sleep(HISTORY_LAG).await;
     let events = history.find(&filter, HISTORY_EVENTS_MAX).await?;
-    Ok(Timeline::new(message, events).with_queue(&shown, &filter))
+    Ok(Timeline::new(message, events).with_queue_state(&response, &filter))
 }

@@ -9,17 +9,17 @@ use sasl::Secret;
 
 use crate::admin::password;
 use crate::failure::Failure;
-use crate::secret_files::one_line;
+use crate::secret_files::validate_single_line;
 use crate::settings::{Init, Provider};
 
 const SUBMISSION_PORT: u16 = 587;
 /// Providers per line, chosen so that the list fits in 80 columns.
 const CHOICES_PER_LINE: usize = 5;
 
-pub struct Answers {
+pub struct InitInputs {
     pub domain: String,
     pub hostname: String,
-    /// `None`: direct delivery.
+    /// The smart host to relay through, or `None` for direct delivery.
     pub smart_host: Option<SmartHost>,
     pub account: String,
 }
@@ -32,27 +32,27 @@ pub struct SmartHost {
     pub password: Secret,
 }
 
-pub fn collect(flags: &Init) -> Result<Answers, Failure> {
+pub fn collect(flags: &Init) -> Result<InitInputs, Failure> {
     let prompt = Prompt {
         is_interactive: io::stdin().is_terminal() && !flags.password_stdin,
     };
     let question = ("--domain", "Domain that your applications send from");
     let domain = prompt.ask(question, flags.domain.as_deref(), None, |text| {
-        fully_qualified(parse_domain(text).map_err(Failure::usage)?, "example.org")
+        require_fully_qualified(parse_domain(text).map_err(Failure::usage)?, "example.org")
     })?;
     let question = ("--hostname", "Host name of this relay");
     let default = format!("mail.{domain}");
     let given = flags.hostname.as_deref();
     let hostname = prompt.ask(question, given, Some(&default), |text| {
         let name = parse_hostname(text).map_err(Failure::usage)?;
-        fully_qualified(name.unwrap_or_default(), &default)
+        require_fully_qualified(name.unwrap_or_default(), &default)
     })?;
     let smart_host = smart_host(flags, &prompt)?;
     let question = ("--account", "Name of the first application's account");
     let account = prompt.ask(question, flags.account.as_deref(), Some("app"), |text| {
         parse_label(text).map_err(Failure::usage)
     })?;
-    Ok(Answers {
+    Ok(InitInputs {
         domain,
         hostname,
         smart_host,
@@ -60,8 +60,9 @@ pub fn collect(flags: &Init) -> Result<Answers, Failure> {
     })
 }
 
-/// Both names go into public DNS records, where a single label such as `localhost` is useless.
-fn fully_qualified(name: String, example: &str) -> Result<String, Failure> {
+/// Returns `name` if it is fully qualified. The name goes into public DNS records, where a single
+/// label such as `localhost` is useless.
+fn require_fully_qualified(name: String, example: &str) -> Result<String, Failure> {
     if name.contains('.') {
         Ok(name)
     } else {
@@ -108,11 +109,11 @@ fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failur
     }
     let (preset, default) = preset(provider);
     let question = ("--smart-host", "The provider's SMTP server, as HOST[:PORT]");
-    let (host, port) = prompt.ask(question, flags.smart_host.as_deref(), default, server)?;
+    let (host, port) = prompt.ask(question, flags.smart_host.as_deref(), default, parse_server)?;
     let question = ("--username", "User name at the provider");
     let default = default_username(provider);
     let username = prompt.ask(question, flags.username.as_deref(), default, |text| {
-        one_line(text).map_err(|_| Failure::usage("write the user name on one line"))
+        validate_single_line(text).map_err(|_| Failure::usage("write the user name on one line"))
     })?;
     let password = if flags.password_stdin {
         password::from_stdin()?
@@ -130,7 +131,7 @@ fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failur
     }))
 }
 
-/// The user name, if all customers use the same one.
+/// Returns the provider's SMTP user name, if all its customers use the same one.
 pub fn default_username(provider: Provider) -> Option<&'static str> {
     (provider == Provider::Sendgrid).then_some("apikey")
 }
@@ -140,7 +141,7 @@ pub fn preset(provider: Provider) -> (Option<SmartHostProvider>, Option<&'static
     use SmartHostProvider as Preset;
     let (preset, server) = match provider {
         Provider::Direct | Provider::Other => return (None, None),
-        // Each region has its own server.
+        // Amazon SES has a different server in each region, so there is no default.
         Provider::AmazonSes => return (Some(Preset::AmazonSES), None),
         Provider::ExchangeOnline => (Preset::ExchangeOnline, "smtp.office365.com"),
         Provider::Gmail => (Preset::Gmail, "smtp.gmail.com"),
@@ -154,7 +155,7 @@ pub fn preset(provider: Provider) -> (Option<SmartHostProvider>, Option<&'static
 }
 
 /// Parses `HOST[:PORT]`. An IPv6 address needs brackets only before a port.
-pub fn server(text: &str) -> Result<(String, u16), Failure> {
+pub fn parse_server(text: &str) -> Result<(String, u16), Failure> {
     let invalid = || Failure::usage("write HOST or HOST:PORT, like smtp.example.com:587");
     let parts = text.rsplit_once(':');
     let (host, port) = match parts.filter(|(host, _)| !host.contains(':') || host.ends_with(']')) {
@@ -218,7 +219,7 @@ impl Prompt {
                     "no password was given; nothing was written",
                 ));
             }
-            match one_line(typed.expose()) {
+            match validate_single_line(typed.expose()) {
                 Ok(line) => return Ok(line.into()),
                 Err(reason) => eprintln!("The password {reason}."),
             }
@@ -238,10 +239,10 @@ mod tests {
             ("[::1]:25", "::1", 25),
             ("::1", "::1", 587),
         ] {
-            assert_eq!(server(text), Ok((host.to_owned(), port)));
+            assert_eq!(parse_server(text), Ok((host.to_owned(), port)));
         }
         for text in ["", "a.example:0", "a.example:smtp", "a b"] {
-            assert!(server(text).is_err(), "{text}");
+            assert!(parse_server(text).is_err(), "{text}");
         }
     }
 }

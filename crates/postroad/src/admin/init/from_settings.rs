@@ -1,4 +1,5 @@
-//! Generates the resources of an `up` that is configured by flags or variables alone.
+//! Generates the resource files for a `postroad up` that is configured only by flags or environment
+//! variables.
 
 use std::fmt::Display;
 use std::fs;
@@ -12,11 +13,11 @@ use super::answers::{self, SmartHost};
 use super::text;
 use crate::admin::password;
 use crate::failure::Failure;
-use crate::resource_dir::Texts;
-use crate::secret_files::{PASSWORD, SECRETS, USERNAME, one_line};
+use crate::resource_dir::FileTexts;
+use crate::secret_files::{PASSWORD, SECRETS, USERNAME, validate_single_line};
 use crate::settings::{Provider, SmartHostRelay, Up};
 
-/// The directory's name inside the data directory.
+/// Name of the directory for generated resources, inside the data directory.
 const DIRECTORY: &str = "generated-config";
 const HOST: &str = "POSTROAD_SMART_HOST (--smart-host)";
 const PROVIDER: &str = "POSTROAD_SMART_HOST_PROVIDER (--smart-host-provider)";
@@ -26,15 +27,16 @@ const PASSWORD_FILE: &str = "POSTROAD_SMART_HOST_PASSWORD_FILE (--smart-host-pas
 const NETWORKS: &str = "POSTROAD_ALLOWED_NETWORKS (--allowed-networks)";
 const DOMAINS: &str = "POSTROAD_SENDER_DOMAINS (--sender-domains)";
 
-/// Valid resources, and the login that they refer to.
-pub struct Generated {
-    files: Texts,
+/// Validated resource files generated from flags, and the smart host login that they refer to.
+pub struct GeneratedConfig {
+    files: FileTexts,
     smart_host: SmartHost,
 }
 
-impl Generated {
-    /// Validates the settings and writes nothing. Returns `None` if none of them is set.
-    pub fn new(up: &Up) -> Result<Option<Generated>, Failure> {
+impl GeneratedConfig {
+    /// Generates and validates the resources from the smart host flags and variables, without
+    /// writing files. Returns `None` if none of those settings is set.
+    pub fn new(up: &Up) -> Result<Option<GeneratedConfig>, Failure> {
         let flags = &*up.relay;
         let password = std::env::var_os(PASSWORD_VARIABLE);
         let password = password.map(|text| text.to_string_lossy().into_owned());
@@ -61,11 +63,12 @@ impl Generated {
         }
         let smart_host = smart_host(flags, password)?;
         let files = resources(up, &smart_host)?;
-        Ok(Some(Generated { files, smart_host }))
+        Ok(Some(GeneratedConfig { files, smart_host }))
     }
 
-    /// Replaces the files of the previous start and returns their directory. The caller must have
-    /// opened `data`, which locks it and sets the umask that keeps the password private.
+    /// Writes the generated files, replacing those of the previous start, and returns their
+    /// directory. The caller must have opened the data directory `data`, which locks it and sets
+    /// the umask that keeps the password private.
     pub fn write(&self, data: &Path) -> Result<PathBuf, Failure> {
         let dir = data.join(DIRECTORY);
         let secret = dir.join(SECRETS).join(text::PROVIDER_SECRET);
@@ -85,25 +88,26 @@ impl Generated {
     }
 }
 
-/// Compose passes an undefined variable as an empty one, so empty means unset.
+/// Trims a setting and treats an empty value as unset, because Docker Compose passes an undefined
+/// variable as an empty one.
 fn non_empty(value: Option<&str>) -> Option<&str> {
     value.map(str::trim).filter(|text| !text.is_empty())
 }
 
-fn list(value: Option<&str>) -> Vec<&str> {
+fn split_list(value: Option<&str>) -> Vec<&str> {
     let items = value
         .unwrap_or_default()
         .split([',', ' ', '\t', '\r', '\n']);
     items.filter(|item| !item.is_empty()).collect()
 }
 
-fn missing(name: &str, what: &str) -> Failure {
+fn missing_setting(name: &str, what: &str) -> Failure {
     Failure::usage(format!(
         "{name} is required to relay through a smart host; set it to {what}"
     ))
 }
 
-fn invalid(name: &str, error: impl Display) -> Failure {
+fn invalid_setting(name: &str, error: impl Display) -> Failure {
     Failure::usage(format!("{name}: {error}"))
 }
 
@@ -117,7 +121,7 @@ fn provider(name: &str) -> Result<Provider, Failure> {
             .filter(is_smart_host);
         let values = all.filter_map(|provider| provider.to_possible_value());
         let names: Vec<String> = values.map(|value| value.get_name().to_owned()).collect();
-        invalid(PROVIDER, format!("write one of {}", names.join(", ")))
+        invalid_setting(PROVIDER, format!("write one of {}", names.join(", ")))
     })
 }
 
@@ -125,21 +129,24 @@ fn smart_host(flags: &SmartHostRelay, password: Option<&str>) -> Result<SmartHos
     let provider = provider(non_empty(flags.smart_host_provider.as_deref()).unwrap_or("other"))?;
     let (preset, default) = answers::preset(provider);
     let server = non_empty(flags.smart_host.as_deref()).or(default);
-    let server = server.ok_or_else(|| missing(HOST, "the provider's HOST[:PORT]"))?;
-    let (host, port) = answers::server(server).map_err(|error| invalid(HOST, error))?;
+    let server = server.ok_or_else(|| missing_setting(HOST, "the provider's HOST[:PORT]"))?;
+    let (host, port) =
+        answers::parse_server(server).map_err(|error| invalid_setting(HOST, error))?;
     let default = answers::default_username(provider);
     let username = non_empty(flags.smart_host_username.as_deref()).or(default);
-    let username = username.ok_or_else(|| missing(USER, "the user name at the provider"))?;
-    let username = one_line(username).map_err(|_| invalid(USER, "write one line of text"))?;
+    let username =
+        username.ok_or_else(|| missing_setting(USER, "the user name at the provider"))?;
+    let username = validate_single_line(username)
+        .map_err(|_| invalid_setting(USER, "write one line of text"))?;
     let password = match (
         password,
         non_empty(flags.smart_host_password_file.as_deref()),
     ) {
-        (Some(text), None) => one_line(text)
+        (Some(text), None) => validate_single_line(text)
             .map(Secret::from)
             .map_err(|reason| Failure::usage(format!("{PASSWORD_VARIABLE} {reason}")))?,
         (None, Some(file)) => password::for_login(&username, Some(Path::new(file)))
-            .map_err(|error| invalid(PASSWORD_FILE, error))?,
+            .map_err(|error| invalid_setting(PASSWORD_FILE, error))?,
         _ => {
             return Err(Failure::usage(format!(
                 "set exactly one of {PASSWORD_VARIABLE} and {PASSWORD_FILE}"
@@ -155,46 +162,54 @@ fn smart_host(flags: &SmartHostRelay, password: Option<&str>) -> Result<SmartHos
     })
 }
 
-fn resources(up: &Up, smart_host: &SmartHost) -> Result<Texts, Failure> {
+fn resources(up: &Up, smart_host: &SmartHost) -> Result<FileTexts, Failure> {
     let mut domains: Vec<String> = Vec::new();
-    for name in list(up.relay.sender_domains.as_deref()) {
-        let domain = parse_domain(name).map_err(|error| invalid(DOMAINS, error))?;
+    for name in split_list(up.relay.sender_domains.as_deref()) {
+        let domain = parse_domain(name).map_err(|error| invalid_setting(DOMAINS, error))?;
         if !domains.contains(&domain) {
             domains.push(domain);
         }
     }
     let Some(first) = domains.first() else {
-        return Err(missing(DOMAINS, "the domains that applications send from"));
+        return Err(missing_setting(
+            DOMAINS,
+            "the domains that applications send from",
+        ));
     };
-    let networks = list(up.relay.allowed_networks.as_deref());
+    let networks = split_list(up.relay.allowed_networks.as_deref());
     if networks.is_empty() {
-        return Err(missing(
+        return Err(missing_setting(
             NETWORKS,
             "the applications' networks, like 10.1.0.0/16",
         ));
     }
     let hostname = parse_hostname(up.mail.hostname.as_deref().unwrap_or_default())
-        .map_err(|error| invalid("POSTROAD_HOSTNAME (--hostname)", error))?
+        .map_err(|error| invalid_setting("POSTROAD_HOSTNAME (--hostname)", error))?
         .unwrap_or_else(|| format!("mail.{first}"));
 
     // Compiling after each addition shows which setting an error belongs to.
-    let check = |files: &Texts, name: &str| {
+    let check = |files: &FileTexts, name: &str| {
         let compiled = resource::compile_dir(files.clone());
-        compiled.map(drop).map_err(|error| invalid(name, error))
+        compiled
+            .map(drop)
+            .map_err(|error| invalid_setting(name, error))
     };
     let with_networks = |networks: &[&str]| {
         vec![
-            ("relay.yaml".to_owned(), text::relay(&hostname, first)),
+            ("relay.yaml".to_owned(), text::relay_yaml(&hostname, first)),
             (
                 "domains.yaml".to_owned(),
-                text::unsigned_domains(&domains, networks),
+                text::unsigned_domains_yaml(&domains, networks),
             ),
         ]
     };
     check(&with_networks(&[]), DOMAINS)?;
     let mut files = with_networks(&networks);
     check(&files, NETWORKS)?;
-    files.push(("provider.yaml".to_owned(), text::provider(smart_host)));
+    files.push((
+        "provider.yaml".to_owned(),
+        text::smart_host_yaml(smart_host),
+    ));
     check(&files, HOST)?;
     Ok(files)
 }

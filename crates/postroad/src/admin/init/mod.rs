@@ -17,9 +17,9 @@ use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::{PASSWORD, SECRETS, USERNAME};
 use crate::settings::{DATA_DEFAULT, Init, SELECTOR_DEFAULT};
-use answers::Answers;
+use answers::InitInputs;
 
-/// Writes nothing until all answers are known and valid.
+/// Runs `postroad init`. Writes nothing until all inputs are collected and valid.
 pub fn run(settings: &Init) -> Result<(), Failure> {
     let dir = settings.directory.as_path();
     require_empty(dir)?;
@@ -50,8 +50,9 @@ fn require_empty(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Returns the DKIM record. Secrets come first, so that no resource names a missing one.
-fn write(dir: &Path, answers: &Answers, files: &[(String, String)]) -> Result<Record, Failure> {
+/// Writes the secrets and resource files, and returns the DKIM DNS record. Secrets are written
+/// first, so that no resource refers to a missing one.
+fn write(dir: &Path, answers: &InitInputs, files: &[(String, String)]) -> Result<Record, Failure> {
     let (domain, algorithm) = (&answers.domain, DkimAlgorithm::RSA2048);
     let key = dkim::write_key(dir, text::DKIM_SECRET, SELECTOR_DEFAULT, domain, algorithm)?;
     if let Some(smart_host) = &answers.smart_host {
@@ -65,7 +66,7 @@ fn write(dir: &Path, answers: &Answers, files: &[(String, String)]) -> Result<Re
     Ok(key.record)
 }
 
-fn print_records(answers: &Answers, dkim: &Record) {
+fn print_records(answers: &InitInputs, dkim: &Record) {
     let (domain, hostname) = (&answers.domain, &answers.hostname);
     println!("\nPublish these DNS records:\n\n{dkim}");
     let dmarc = Record::txt(&format!("_dmarc.{domain}"), "v=DMARC1; p=none");
@@ -82,7 +83,7 @@ fn print_records(answers: &Answers, dkim: &Record) {
     }
 }
 
-fn print_next_steps(dir: &Path, answers: &Answers, account: &FirstAccount) {
+fn print_next_steps(dir: &Path, answers: &InitInputs, account: &FirstAccount) {
     let (domain, username) = (&answers.domain, &account.username);
     println!(
         "\nYour application's SMTP settings:\n\n{}",

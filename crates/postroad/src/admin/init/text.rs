@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::answers::{Answers, SmartHost};
+use super::answers::{InitInputs, SmartHost};
 use crate::settings::SELECTOR_DEFAULT;
 
 pub const DKIM_SECRET: &str = "dkim";
@@ -10,22 +10,22 @@ pub const PROVIDER_SECRET: &str = "provider";
 /// The implicit TLS submission port (RFC 8314).
 const IMPLICIT_TLS_PORT: u16 = 465;
 
-/// The name and the text of each file.
-pub fn resources(answers: &Answers) -> Vec<(String, String)> {
+/// Returns the name and YAML text of each resource file that `postroad init` writes.
+pub fn resources(answers: &InitInputs) -> Vec<(String, String)> {
     let mut files = vec![
         (
             "relay.yaml".to_owned(),
-            relay(&answers.hostname, &answers.domain),
+            relay_yaml(&answers.hostname, &answers.domain),
         ),
         ("domain.yaml".to_owned(), domain(answers)),
     ];
     if let Some(smart_host) = &answers.smart_host {
-        files.push(("provider.yaml".to_owned(), provider(smart_host)));
+        files.push(("provider.yaml".to_owned(), smart_host_yaml(smart_host)));
     }
     files
 }
 
-pub fn relay(hostname: &str, domain: &str) -> String {
+pub fn relay_yaml(hostname: &str, domain: &str) -> String {
     let hostname = json!(hostname);
     let postmaster = json!(format!("postmaster@{domain}"));
     format!(
@@ -49,7 +49,7 @@ spec:
     )
 }
 
-fn domain(answers: &Answers) -> String {
+fn domain(answers: &InitInputs) -> String {
     let domain = json!(answers.domain);
     format!(
         "\
@@ -71,8 +71,9 @@ spec:
     )
 }
 
-/// One RelayDomain for each domain, without DKIM: signing is left to the provider.
-pub fn unsigned_domains(domains: &[String], networks: &[&str]) -> String {
+/// Returns YAML with one RelayDomain per domain, with DKIM off because the smart host provider
+/// signs.
+pub fn unsigned_domains_yaml(domains: &[String], networks: &[&str]) -> String {
     let networks = json!(networks);
     let document = |(index, domain): (usize, &String)| {
         let domain = json!(domain);
@@ -93,7 +94,7 @@ spec:
     documents.join("---\n")
 }
 
-pub fn provider(smart_host: &SmartHost) -> String {
+pub fn smart_host_yaml(smart_host: &SmartHost) -> String {
     let (host, port) = (json!(smart_host.host), smart_host.port);
     let tls = if port == IMPLICIT_TLS_PORT {
         "Implicit"
@@ -140,7 +141,7 @@ mod tests {
             password: "secret".into(),
         };
         for smart_host in [None, Some(provider)] {
-            let answers = Answers {
+            let answers = InitInputs {
                 domain: "shop.example".into(),
                 hostname: "mail.shop.example".into(),
                 smart_host,

@@ -36,7 +36,8 @@ const LABELLED_KINDS: [&str; 5] = [
     "poddisruptionbudgets",
     "networkpolicies",
 ];
-/// Commands whose output is packed. None of them lists messages.
+/// The `postroad` subcommands whose output is included in the support bundle. None of them lists
+/// messages.
 const COMMANDS: [&str; 4] = ["status", "members list", "queue groups", "config status"];
 
 /// Writes the archive.
@@ -117,12 +118,12 @@ impl Collector<'_> {
         &mut self,
         folder: &str,
         namespace: &str,
-        what: &[&str],
+        get_args: &[&str],
     ) -> io::Result<Vec<Value>> {
-        let listed = self.cluster.list(namespace, what).await;
+        let listed = self.cluster.list(namespace, get_args).await;
         let objects = listed.as_deref().unwrap_or_default().to_vec();
         let text = listed.map(|objects| Value::Array(objects).to_string());
-        self.add(&format!("{folder}/{}.json", what[0]), text)?;
+        self.add(&format!("{folder}/{}.json", get_args[0]), text)?;
         Ok(objects)
     }
 
@@ -150,7 +151,7 @@ impl Collector<'_> {
     /// Redacts and appends a file. All content must go through this method.
     fn add(&mut self, file: &str, content: Result<String, Failure>) -> io::Result<()> {
         let text = match content {
-            Ok(text) => message::escape::lines(&redact::file(&text)).into_owned(),
+            Ok(text) => message::escape::lines(&redact::redact_file(&text)).into_owned(),
             Err(failure) => {
                 self.missing.push(format!("{file}: {failure}"));
                 return Ok(());

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::admin::table::plain;
+use crate::admin::table::sanitize;
 use crate::failure::Failure;
 use crate::settings::Kube;
 
@@ -13,9 +13,11 @@ use crate::settings::Kube;
 /// a pod like the operator and receive the user's token.
 const OPERATOR_NAMESPACE: &str = "postroad-system";
 pub const OPERATOR_PODS: &str = "--selector=app.kubernetes.io/name=postroad-operator";
-/// kubectl has no timeout by default. A minute is enough for a long log over a slow link.
+/// Timeout flag for kubectl, which has none by default. A minute is enough for a long log over a
+/// slow link.
 const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
-/// Advice for when the API server denies access to the gateway.
+/// Advice shown when the API server denies access to the operator's gateway, through which the
+/// kubectl plugin reaches the queue.
 pub const GATEWAY_ROLE_ADVICE: &str = "ask for the Role RELEASE-operator-gateway in the operator's namespace, or correct --operator-namespace";
 
 pub struct Cluster {
@@ -27,8 +29,8 @@ pub struct Cluster {
     pub operator_namespace: String,
 }
 
-/// A pod that serves the gateway.
-pub struct Operator {
+/// An operator pod that serves the gateway, through which the kubectl plugin reaches the queue.
+pub struct OperatorPod {
     pub pod: String,
     pub port: u64,
     pub service_account: String,
@@ -52,8 +54,8 @@ impl Cluster {
         })
     }
 
-    /// Makes later calls ignore `kubectl config use-context`, which could send this cluster's token
-    /// to another.
+    /// Pins the current kubeconfig context for later calls. Otherwise `kubectl config use-context`
+    /// could cause this cluster's token to be sent to another cluster.
     pub fn pin_context(&mut self) {
         if let Some(name) = self.config["contexts"][0]["name"].as_str() {
             self.kube.context = Some(name.to_owned());
@@ -68,13 +70,14 @@ impl Cluster {
     }
 
     /// The objects that `kubectl get` lists.
-    pub async fn list(&self, namespace: &str, what: &[&str]) -> Result<Vec<Value>, Failure> {
-        let arguments = [["get", "--output=json"].as_slice(), what].concat();
+    pub async fn list(&self, namespace: &str, get_args: &[&str]) -> Result<Vec<Value>, Failure> {
+        let arguments = [["get", "--output=json"].as_slice(), get_args].concat();
         let list = parse(&self.run(namespace, &arguments).await?)?;
         Ok(array(&list["items"]).to_vec())
     }
 
-    /// The name of the RelayCluster.
+    /// Returns the RelayCluster's name: from `--relay`, or else the only one in the namespace, or
+    /// else the default name.
     pub async fn relay(&self) -> Result<String, Failure> {
         if let Some(relay) = &self.kube.relay {
             return Ok(relay.clone());
@@ -83,13 +86,15 @@ impl Cluster {
             .list(&self.namespace, &["relayclusters.postroad.dev"])
             .await
         {
-            // Permission to list is not required.
+            // The user need not have permission to list RelayClusters; fall back to the default
+            // name.
             Err(Failure::Failed(_)) => Vec::new(),
             listed => listed?,
         };
         let names: Vec<&str> = relays.iter().map(name).collect();
         match names[..] {
-            // A queue can outlive its RelayCluster. The gateway reports it if there is none.
+            // Use the default name, because a queue can outlive its RelayCluster. The gateway
+            // returns an error if no such queue exists.
             [] => Ok(resource::ClusterRef::default().name),
             [only] => Ok(only.to_owned()),
             _ => Err(Failure::Usage(format!(
@@ -100,11 +105,11 @@ impl Cluster {
         }
     }
 
-    pub async fn operator(&self) -> Result<Operator, Failure> {
+    pub async fn operator(&self) -> Result<OperatorPod, Failure> {
         let pods = self
             .list(&self.operator_namespace, &["pods", OPERATOR_PODS])
             .await;
-        let pods = pods.map_err(|failure| advise(failure, GATEWAY_ROLE_ADVICE))?;
+        let pods = pods.map_err(|failure| with_advice(failure, GATEWAY_ROLE_ADVICE))?;
         let found = pods.iter().find_map(|pod| gateway(pod, &self.namespace));
         found.ok_or_else(|| {
             Failure::Unreachable(format!(
@@ -117,25 +122,26 @@ impl Cluster {
 }
 
 /// Returns the pod's gateway if the pod is ready and watches the relay's namespace.
-fn gateway(pod: &Value, namespace: &str) -> Option<Operator> {
-    let ready = find(&pod["status"]["conditions"], "type", "Ready")?["status"] == "True";
-    let container = find(&pod["spec"]["containers"], "name", "operator")?;
+fn gateway(pod: &Value, namespace: &str) -> Option<OperatorPod> {
+    let ready = find_by_field(&pod["status"]["conditions"], "type", "Ready")?["status"] == "True";
+    let container = find_by_field(&pod["spec"]["containers"], "name", "operator")?;
     let mut arguments = array(&container["args"]).iter();
     let watched = arguments.find_map(|flag| flag.as_str()?.strip_prefix("--watch-namespace="));
-    let stays = pod["metadata"]["deletionTimestamp"].is_null();
-    let operator = Operator {
+    let not_terminating = pod["metadata"]["deletionTimestamp"].is_null();
+    let operator = OperatorPod {
         pod: name(pod).to_owned(),
-        port: find(&container["ports"], "name", "gateway")?["containerPort"].as_u64()?,
+        port: find_by_field(&container["ports"], "name", "gateway")?["containerPort"].as_u64()?,
         service_account: pod["spec"]["serviceAccountName"].as_str()?.to_owned(),
     };
-    (ready && stays && watched.is_none_or(|watched| watched == namespace)).then_some(operator)
+    (ready && not_terminating && watched.is_none_or(|watched| watched == namespace))
+        .then_some(operator)
 }
 
 pub fn array(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-pub fn find<'a>(list: &'a Value, key: &str, value: &str) -> Option<&'a Value> {
+pub fn find_by_field<'a>(list: &'a Value, key: &str, value: &str) -> Option<&'a Value> {
     array(list).iter().find(|entry| entry[key] == value)
 }
 
@@ -170,14 +176,14 @@ pub fn cannot_start(error: std::io::Error) -> Failure {
 
 /// Classifies kubectl's stderr as a rejection or an unreachable API server. kubectl exits with 1
 /// for both.
-pub fn failure(stderr: &[u8]) -> Failure {
+pub fn classify_kubectl_error(stderr: &[u8]) -> Failure {
     let stderr = String::from_utf8_lossy(stderr);
     let last = stderr
         .trim()
         .lines()
         .rfind(|line| !line.starts_with("See 'kubectl"))
         .unwrap_or("it ended without a message");
-    let text = format!("kubectl: {}", plain(last));
+    let text = format!("kubectl: {}", sanitize(last));
     let signs = ["Unable to connect", "The connection to", "lost connection"];
     match signs.iter().any(|sign| last.contains(sign)) {
         true => Failure::Unreachable(text),
@@ -186,7 +192,7 @@ pub fn failure(stderr: &[u8]) -> Failure {
 }
 
 /// Appends advice to an RBAC error.
-pub fn advise(failure: Failure, advice: &str) -> Failure {
+pub fn with_advice(failure: Failure, advice: &str) -> Failure {
     match failure {
         Failure::Failed(text) if text.contains("forbidden") => {
             Failure::Failed(format!("{text}; {advice}"))
@@ -199,7 +205,7 @@ async fn output(command: &mut Command) -> Result<String, Failure> {
     let output = command.output().await.map_err(cannot_start)?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(failure(&output.stderr)),
+        false => Err(classify_kubectl_error(&output.stderr)),
     }
 }
 

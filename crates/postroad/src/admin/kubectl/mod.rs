@@ -17,7 +17,7 @@ use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use rpc::client::Gateway;
 use rpc::{CallError, QueueClient};
 
-use super::table::plain;
+use super::table::sanitize;
 use crate::failure::{CHECK_CONNECTION, Failure};
 use crate::settings::{Cli, Connection, DATA_DEFAULT, Kube};
 
@@ -35,11 +35,12 @@ use tunnel::Tunnel;
 /// The name under which kubectl finds the plugin.
 pub const PROGRAM: &str = "kubectl-postroad";
 
-/// Set once, before the process's single command starts.
+/// The kubectl plugin's Kubernetes flags. Set once, before the command starts.
 static FLAGS: OnceLock<Kube> = OnceLock::new();
 static CLIENT: OnceLock<QueueClient> = OnceLock::new();
 
-/// The client that calls through the gateway, if the command uses it.
+/// Returns the queue client that connects through the operator's gateway, if this command uses the
+/// gateway.
 pub(super) fn client() -> Option<QueueClient> {
     CLIENT.get().cloned()
 }
@@ -63,7 +64,7 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// The program's commands, each with the flags of [`Kube`].
+    /// Returns the CLI definition with the global Kubernetes flags of [`Kube`] added.
     pub fn command() -> Command {
         let kube = Kube::augment_args(Command::new(PROGRAM));
         let flags = kube.get_arguments().cloned();
@@ -71,7 +72,7 @@ impl Plugin {
         Cli::command().bin_name("kubectl postroad").args(flags)
     }
 
-    /// Reads what [`Plugin::command`] parsed.
+    /// Builds the plugin settings from the arguments that [`Plugin::command`] parsed.
     pub fn new(matches: &ArgMatches) -> Result<Plugin, clap::Error> {
         let kube = Kube::from_arg_matches(matches)?;
         let renews = matches.subcommand_name() == Some("console");
@@ -120,7 +121,7 @@ impl Plugin {
         if self.renews {
             cluster.pin_context();
         }
-        // This comes first, because a credential plugin may need the terminal.
+        // Get the user's token first, because a credential plugin may need the terminal.
         let own = token::user_token(&cluster).await?;
         let relay = format!("{}/{}", cluster.namespace, cluster.relay().await?);
         let operator = cluster.operator().await?;
@@ -144,7 +145,7 @@ impl Plugin {
             // report a timeout.
             match client.admin().access_error(Gateway::ANY_NODE).await {
                 Some(CallError::Declined { text } | CallError::Forbidden { text }) => {
-                    Err(Failure::Failed(plain(&text)))
+                    Err(Failure::Failed(sanitize(&text)))
                 }
                 _ => command.await,
             }
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plugins_flags_fit_every_command() {
+    fn plugin_flags_work_with_every_command() {
         Plugin::command().debug_assert();
         for line in [
             "-n mail queue list",

@@ -19,7 +19,7 @@ const PRIVATE_FIELDS: [&str; 6] = [
 const DELIMITERS: &str = "<>()[],;:\"";
 
 /// Redacts a JSON document, or a log of JSON or text lines.
-pub fn file(content: &str) -> String {
+pub fn redact_file(content: &str) -> String {
     if let Ok(document) = serde_json::from_str(content) {
         return format!("{:#}\n", json(document));
     }
@@ -27,13 +27,13 @@ pub fn file(content: &str) -> String {
         .lines()
         .map(|line| match serde_json::from_str(line) {
             Ok(record) => json(record).to_string(),
-            // A text log does not show where a user name ends.
+            // A plain-text log does not show where a user name ends, so drop the rest of the line.
             Err(_) => match line.split_once("username=") {
                 Some((before, _)) => format!("{}username={HIDDEN}", without_addresses(before)),
                 None => without_addresses(line),
             },
         });
-    // A key in PEM spans lines.
+    // Redact private keys after joining the lines, because a PEM key spans several.
     keys::redact_keys(&lines.collect::<Vec<_>>().join("\n")).into_owned() + "\n"
 }
 
@@ -97,12 +97,12 @@ fn hide(value: &mut Value) {
 }
 
 fn without_addresses(text: &str) -> String {
-    // Replies of next hops quote addresses inside URLs.
+    // Decode `%40`, because SMTP replies may quote addresses inside URLs.
     let text = text.replace("%40", "@");
     let mut parts = text.split('@');
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        // This is the digest of an image.
+        // Keep image digests (`name@sha256:...`), which are not addresses.
         if part.starts_with("sha256:") {
             out.push('@');
             out.push_str(part);
@@ -155,28 +155,31 @@ mod tests {
         ] {
             let reply = format!("550 <{address}>, {address} unknown");
             let redacted = "550 <(address)>, (address) unknown";
-            assert_eq!(file(&reply).trim(), redacted, "{address}");
+            assert_eq!(redact_file(&reply).trim(), redacted, "{address}");
             let log = |reply: &str| format!("started\n{}\n", json!({"reply": reply}));
-            assert_eq!(file(&log(&reply)), log(redacted), "{address}");
-            assert_eq!(file(&format!("id=1 to={address}")), "id=1 to=(address)\n");
+            assert_eq!(redact_file(&log(&reply)), log(redacted), "{address}");
+            assert_eq!(
+                redact_file(&format!("id=1 to={address}")),
+                "id=1 to=(address)\n"
+            );
         }
     }
 
     #[test]
-    fn credentials_are_removed_and_the_rest_stays() {
+    fn only_credentials_are_redacted() {
         let object = json!({
             "annotations": {"kubectl.kubernetes.io/last-applied-configuration": "hunter2", "postroad.dev/phase": "Active"},
             "spec": {"verifiers": ["hunter2"], "env": [{"name": "PROXY", "value": "hunter2"}]},
             "url": "https://hooks.example/hunter2",
             "image": "postroad@sha256:0123", "recipients": 17,
         });
-        let redacted = file(&object.to_string());
+        let redacted = redact_file(&object.to_string());
         assert!(!redacted.contains("hunter2"), "{redacted}");
         for kept in ["Active", "PROXY", "postroad@sha256:0123", "17"] {
             assert!(redacted.contains(kept), "{redacted}");
         }
         assert_eq!(
-            file("login failed username=my secret"),
+            redact_file("login failed username=my secret"),
             "login failed username=(hidden)\n"
         );
     }
@@ -187,7 +190,7 @@ mod tests {
             "template": {"podAnnotations": {"agent.example/key": "hunter2"}},
             "containers": [{"name": "postroad", "args": ["--pki"]}, {"name": "agent", "args": ["--key=hunter2"]}],
         });
-        let redacted = file(&object.to_string());
+        let redacted = redact_file(&object.to_string());
         assert!(!redacted.contains("hunter2"), "{redacted}");
         assert!(redacted.contains("--pki"), "{redacted}");
     }
@@ -200,7 +203,7 @@ mod tests {
         );
         let key = rpc::pki::make_ca("test", now, life).unwrap().key;
         for content in [format!("error: {key}"), json!({"error": key}).to_string()] {
-            let redacted = file(&content);
+            let redacted = redact_file(&content);
             let mut body = key.lines().filter(|line| !line.starts_with('-'));
             assert!(body.all(|line| !redacted.contains(line)), "{redacted}");
         }

@@ -17,7 +17,8 @@ use crate::failure::Failure;
 const REOPEN_PAUSE: Duration = Duration::from_secs(3);
 /// Interval between token checks, and so roughly how long an expired token stays in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay after a renewal. Limits how often a user with revoked permissions is asked to log in.
+/// Delay after a token renewal. Limits how often a user with revoked permissions is asked to log
+/// in.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 
 pub struct Renewal<'a> {
@@ -41,8 +42,8 @@ impl Renewal<'_> {
             // Poll `work` first: Ctrl-C also ends kubectl, which should not cause a warning.
             biased;
             outcome = work => outcome,
-            never = self.keep_tunnel(&mut tunnel) => match never {},
-            never = self.keep_token() => match never {},
+            never = self.keep_tunnel_open(&mut tunnel) => match never {},
+            never = self.keep_token_valid() => match never {},
         };
         if let Some(tunnel) = tunnel {
             tunnel.close().await;
@@ -50,11 +51,12 @@ impl Renewal<'_> {
         outcome
     }
 
-    async fn keep_tunnel(&self, tunnel: &mut Option<Tunnel>) -> Infallible {
+    async fn keep_tunnel_open(&self, tunnel: &mut Option<Tunnel>) -> Infallible {
         loop {
             if let Some(open) = tunnel.as_mut() {
                 let error = open.ended().await;
-                // Another process could take the old port, and would be sent the token.
+                // Stop using the old port: another process could bind it and would then receive the
+                // token.
                 self.gateway.set_port(Gateway::NO_PORT);
                 *tunnel = None;
                 eprintln!(
@@ -78,7 +80,7 @@ impl Renewal<'_> {
         Tunnel::open(self.cluster, &self.cluster.operator().await?).await
     }
 
-    async fn keep_token(&self) -> Infallible {
+    async fn keep_token_valid(&self) -> Infallible {
         loop {
             sleep(CHECK_INTERVAL).await;
             let refusal = self.client.admin().access_error(Gateway::ANY_NODE).await;

@@ -9,7 +9,7 @@ use rpc::client::Gateway;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::cluster::{Cluster, Operator, advise, array, find};
+use super::cluster::{Cluster, OperatorPod, array, find_by_field, with_advice};
 use crate::failure::Failure;
 
 /// Returns the user's own token, or `None` if the user has a client certificate or requested a
@@ -28,7 +28,7 @@ pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
         return Ok(Some(token.trim().to_owned()));
     }
     if let Some(file) = user["tokenFile"].as_str() {
-        let text = keys::read_text(&resolve(cluster, file));
+        let text = keys::read_text(&resolve_kubeconfig_path(cluster, file));
         let text = text.map_err(|error| {
             Failure::Failed(format!(
                 "the kubeconfig's tokenFile cannot be used: {error}"
@@ -39,13 +39,13 @@ pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
     let oidc = user["auth-provider"]["config"]["id-token"].as_str();
     match user["token"].as_str().or(oidc) {
         Some(token) => Ok(Some(token.trim().to_owned())),
-        None if user["exec"].is_object() => exec(cluster, &user["exec"]).await,
+        None if user["exec"].is_object() => run_credential_plugin(cluster, &user["exec"]).await,
         None => Ok(None),
     }
 }
 
 /// Creates a ServiceAccount token that is valid for the gateway but not for the API server.
-pub async fn create(cluster: &Cluster, operator: &Operator) -> Result<String, Failure> {
+pub async fn create(cluster: &Cluster, operator: &OperatorPod) -> Result<String, Failure> {
     let (namespace, account) = match &cluster.kube.service_account {
         Some(account) => (
             cluster
@@ -64,14 +64,14 @@ pub async fn create(cluster: &Cluster, operator: &Operator) -> Result<String, Fa
     let advice = "the gateway needs a token: name a ServiceAccount that you may create one for with --service-account, or give --token";
     let token = cluster.run(namespace, &create).await;
     Ok(token
-        .map_err(|failure| advise(failure, advice))?
+        .map_err(|failure| with_advice(failure, advice))?
         .trim()
         .to_owned())
 }
 
-/// Paths in a kubeconfig are relative to its file, and `kubectl config view` prints them as they
-/// were written.
-fn resolve(cluster: &Cluster, path: &str) -> PathBuf {
+/// Resolves a path from the kubeconfig. Such paths are relative to the kubeconfig file, and
+/// `kubectl config view` prints them unresolved.
+fn resolve_kubeconfig_path(cluster: &Cluster, path: &str) -> PathBuf {
     let listed = env::var_os("KUBECONFIG").filter(|list| !list.is_empty());
     let files: Vec<PathBuf> = match (&cluster.kube.kubeconfig, listed) {
         (Some(file), _) => vec![file.into()],
@@ -84,8 +84,12 @@ fn resolve(cluster: &Cluster, path: &str) -> PathBuf {
     found.or(candidates.first()).cloned().unwrap_or_default()
 }
 
-/// Runs a credential plugin. It may return a client certificate and no token.
-async fn exec(cluster: &Cluster, plugin: &Value) -> Result<Option<String>, Failure> {
+/// Runs a kubeconfig credential plugin and returns its token, or `None` if it returns only a client
+/// certificate.
+async fn run_credential_plugin(
+    cluster: &Cluster,
+    plugin: &Value,
+) -> Result<Option<String>, Failure> {
     let program = plugin["command"].as_str().unwrap_or_default();
     let failed = |reason: String| {
         Failure::Failed(format!(
@@ -93,7 +97,7 @@ async fn exec(cluster: &Cluster, plugin: &Value) -> Result<Option<String>, Failu
         ))
     };
     let mut command = match program.contains('/') {
-        true => Command::new(resolve(cluster, program)),
+        true => Command::new(resolve_kubeconfig_path(cluster, program)),
         false => Command::new(program),
     };
     command.args(array(&plugin["args"]).iter().filter_map(Value::as_str));
@@ -131,10 +135,11 @@ fn cluster_info(cluster: &Cluster) -> Result<Value, Failure> {
     let declared = &cluster.config["clusters"][0]["cluster"];
     let mut info = declared.clone();
     if let Some(file) = declared["certificate-authority"].as_str() {
-        let pem = keys::read_limited(&resolve(cluster, file)).map_err(Failure::failed)?;
+        let pem =
+            keys::read_limited(&resolve_kubeconfig_path(cluster, file)).map_err(Failure::failed)?;
         info["certificate-authority-data"] = json!(keys::base64::encode(&pem));
     }
-    if let Some(found) = find(
+    if let Some(found) = find_by_field(
         &declared["extensions"],
         "name",
         "client.authentication.k8s.io/exec",
@@ -169,7 +174,8 @@ mod tests {
         json!({"exec": {"command": "sh", "args": ["-c", script], "env": [{"name": "ANSWER", "value": answer}]}})
     }
 
-    const PRINTS: &str = r#"case $KUBERNETES_EXEC_INFO in *ExecCredential*) echo "$ANSWER";; esac"#;
+    const PRINT_CREDENTIAL_SCRIPT: &str =
+        r#"case $KUBERNETES_EXEC_INFO in *ExecCredential*) echo "$ANSWER";; esac"#;
 
     #[tokio::test]
     async fn every_kind_of_token_in_a_kubeconfig_is_found() {
@@ -177,18 +183,22 @@ mod tests {
             json!({"token": "abc"}),
             json!({"tokenFile": "token"}),
             json!({"auth-provider": {"config": {"id-token": "abc"}}}),
-            plugin(PRINTS, json!({"token": "abc"})),
+            plugin(PRINT_CREDENTIAL_SCRIPT, json!({"token": "abc"})),
         ] {
             assert_eq!(token_of(user).await, Ok(Some("abc".into())));
         }
     }
 
-    /// The ServiceAccount may have more rights than the user meant to use.
+    /// Token errors must not fall back to the ServiceAccount, which may have more permissions than
+    /// the user meant to use.
     #[tokio::test]
     async fn only_a_client_certificate_falls_back_to_the_service_account() {
         for user in [
             json!({"client-certificate": "a.crt"}),
-            plugin(PRINTS, json!({"clientCertificateData": "a"})),
+            plugin(
+                PRINT_CREDENTIAL_SCRIPT,
+                json!({"clientCertificateData": "a"}),
+            ),
         ] {
             assert_eq!(token_of(user).await, Ok(None));
         }

@@ -8,13 +8,13 @@ use tokio::process::Child;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::cluster::{self, Cluster, GATEWAY_ROLE_ADVICE, Operator};
+use super::cluster::{self, Cluster, GATEWAY_ROLE_ADVICE, OperatorPod};
 use crate::failure::Failure;
 
 /// How long kubectl may take to listen. It needs a few requests to the API server.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit status that a shell reports for a process killed by SIGTERM.
-const TERMINATED: i32 = 128 + 15;
+const SIGTERM_EXIT_CODE: i32 = 128 + 15;
 
 pub struct Tunnel {
     /// The local port, on 127.0.0.1.
@@ -23,7 +23,7 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    pub async fn open(cluster: &Cluster, operator: &Operator) -> Result<Tunnel, Failure> {
+    pub async fn open(cluster: &Cluster, operator: &OperatorPod) -> Result<Tunnel, Failure> {
         let terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
         let mut child = cluster::kubectl(&cluster.kube)
             .args(["port-forward", "--address=127.0.0.1", "--namespace"])
@@ -47,13 +47,14 @@ impl Tunnel {
         let announced = tokio::time::timeout(OPEN_TIMEOUT, announced).await;
         match announced {
             Ok(Some(port)) => {
-                // kubectl prints a line for each connection, and a closed pipe would end it.
+                // Keep draining stdout: kubectl prints a line for each connection, and would exit
+                // on a closed pipe.
                 tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
                 Ok(Tunnel { port, kubectl })
             }
             Ok(None) => {
                 let failure = kubectl.await.unwrap_or_else(Failure::failed);
-                Err(cluster::advise(failure, GATEWAY_ROLE_ADVICE))
+                Err(cluster::with_advice(failure, GATEWAY_ROLE_ADVICE))
             }
             Err(_) => {
                 stop(kubectl).await;
@@ -96,23 +97,23 @@ fn tunnel_lost_error(cause: Failure) -> Failure {
     ))
 }
 
-/// Returns why kubectl ended. Dropping the child kills it; Ctrl-C reaches it through the process
-/// group.
+/// Waits for kubectl to exit and returns the reason. On SIGTERM, kills kubectl and exits this
+/// process. Ctrl-C reaches kubectl through the process group.
 async fn supervise(child: Child, mut terminate: Signal) -> Failure {
     let output = tokio::select! {
         output = child.wait_with_output() => Some(output),
         Some(()) = terminate.recv() => None,
     };
     match output {
-        Some(Ok(output)) => cluster::failure(&output.stderr),
+        Some(Ok(output)) => cluster::classify_kubectl_error(&output.stderr),
         Some(Err(error)) => Failure::failed(error),
-        None => std::process::exit(TERMINATED),
+        None => std::process::exit(SIGTERM_EXIT_CODE),
     }
 }
 
 async fn stop(kubectl: JoinHandle<Failure>) {
     kubectl.abort();
-    // The task has dropped the child when this returns.
+    // Wait for the aborted task, so that the kubectl child has been killed on return.
     let _ = kubectl.await;
 }
 

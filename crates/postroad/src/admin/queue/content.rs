@@ -20,7 +20,7 @@ pub(super) async fn print(client: &QueueClient, message: Ulid) -> Result<(), Fai
              `postroad trace {message}` shows what happened to it"
         )));
     };
-    let mut source = Source::new(reader, io::stdout().is_terminal());
+    let mut source = ContentStream::new(reader, io::stdout().is_terminal());
     while !out::is_closed()
         && let Some(chunk) = source.chunk().await?
     {
@@ -29,19 +29,19 @@ pub(super) async fn print(client: &QueueClient, message: Ulid) -> Result<(), Fai
     Ok(())
 }
 
-/// A message as it is stored, or as text that is safe to display.
-pub struct Source {
+/// A reader of a queued message's content, either raw or escaped for safe display.
+pub struct ContentStream {
     reader: ContentReader,
     escaper: Option<Escaper>,
 }
 
-impl Source {
-    pub fn new(reader: ContentReader, escaped: bool) -> Source {
+impl ContentStream {
+    pub fn new(reader: ContentReader, escaped: bool) -> ContentStream {
         let escaper = escaped.then(Escaper::default);
-        Source { reader, escaper }
+        ContentStream { reader, escaper }
     }
 
-    /// The next part; `None` at the end.
+    /// Returns the next chunk of content, or `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, CallError> {
         let Some(chunk) = self.reader.chunk().await? else {
             return Ok(self.escaper.take().map(|escaper| escaper.finish().into()));
@@ -75,7 +75,8 @@ impl Escaper {
     }
 }
 
-/// CRLF becomes a line feed, and a byte that is not UTF-8 becomes `\xNN`.
+/// Escapes bytes for display: CRLF becomes a line feed, control characters are escaped, and invalid
+/// UTF-8 becomes `\xNN`.
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for part in bytes.utf8_chunks() {

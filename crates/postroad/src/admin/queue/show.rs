@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use util::clock::unix_ms;
 
 use crate::admin::history::timeline::Timeline;
-use crate::admin::item::{self, due_ms, number_of, reason, sender, tries};
-use crate::admin::table::{from_now, plain, size};
+use crate::admin::item::{self, attempt_count, due_ms, format_item_number, reason, sender};
+use crate::admin::table::{format_relative_time, format_size, sanitize};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
-/// Maximum time that a slow history may delay the output.
+/// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shows a message.
@@ -30,35 +30,42 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     if settings.content {
         return super::content::print(&client, message).await;
     }
-    let mut found = client.admin().show(message).await?;
-    let timeline = timeline(&client, message, &found).await;
-    if !found.found && found.finished.is_empty() {
+    let mut response = client.admin().show(message).await?;
+    let timeline = timeline(&client, message, &response).await;
+    if !response.found && response.finished.is_empty() {
         let Some(timeline) = &timeline else {
             return Err(Failure::Failed(format!(
                 "the queue does not know {message}; a finished message is forgotten when it leaves the history, or after \
                  half an hour if there is no history"
             )));
         };
-        found.finished = timeline.ending().into();
+        response.finished = timeline.overall_outcome().into();
     }
     match settings.output {
         Output::Json => {
-            let mut json = shown_json(message, &found);
+            let mut json = message_json(message, &response);
             json["timeline"] = timeline.as_ref().map_or(Value::Null, Timeline::to_json);
             print_json(&json);
         }
         Output::Table => {
-            print_shown(message, &found);
+            print_message(message, &response);
             print!(
                 "{}",
-                timeline.as_ref().map(Timeline::steps).unwrap_or_default()
+                timeline
+                    .as_ref()
+                    .map(Timeline::format_recipients)
+                    .unwrap_or_default()
             );
         }
     }
     Ok(())
 }
 
-async fn timeline(client: &QueueClient, message: Ulid, found: &ShowResponse) -> Option<Timeline> {
+async fn timeline(
+    client: &QueueClient,
+    message: Ulid,
+    response: &ShowResponse,
+) -> Option<Timeline> {
     let filter = Filter {
         message: Some(message),
         ..Filter::default()
@@ -80,48 +87,48 @@ async fn timeline(client: &QueueClient, message: Ulid, found: &ShowResponse) -> 
             return None;
         }
     };
-    let timeline = Timeline::new(message, events).with_queue(found, &filter);
+    let timeline = Timeline::new(message, events).with_queue_state(response, &filter);
     (!timeline.is_empty()).then_some(timeline)
 }
 
-fn print_shown(message: Ulid, found: &ShowResponse) {
+fn print_message(message: Ulid, response: &ShowResponse) {
     println!("message {message}");
-    if !found.finished.is_empty() {
-        println!("finished: {}", plain(&found.finished));
+    if !response.finished.is_empty() {
+        println!("finished: {}", sanitize(&response.finished));
     }
     let now = unix_ms();
-    if let Some(first) = found.items.first() {
+    if let Some(first) = response.items.first() {
         println!("from     {}", sender(&first.return_path));
-        println!("size     {}", size(first.size));
+        println!("size     {}", format_size(first.size));
         println!(
             "tenant   {}, class {}",
-            plain(&first.tenant),
-            plain(&first.class)
+            sanitize(&first.tenant),
+            sanitize(&first.class)
         );
-        println!("arrived  {}", from_now(first.arrived_ms, now));
-        println!("expires  {}", from_now(first.expires_ms, now));
+        println!("arrived  {}", format_relative_time(first.arrived_ms, now));
+        println!("expires  {}", format_relative_time(first.expires_ms, now));
     }
-    if let Some(origin) = &found.origin {
-        let (address, helo) = (plain(&origin.client_address), plain(&origin.helo));
+    if let Some(origin) = &response.origin {
+        let (address, helo) = (sanitize(&origin.client_address), sanitize(&origin.helo));
         println!(
             "client   {address}, helo {helo}, by {}",
-            plain(&origin.edge)
+            sanitize(&origin.edge)
         );
     }
-    for item in &found.items {
+    for item in &response.items {
         println!(
             "\nitem {} to {}: {}, {} tries{}; {}",
-            number_of(item.item.as_ref()),
-            plain(&item.destination),
+            format_item_number(item.item.as_ref()),
+            sanitize(&item.destination),
             item.state,
-            tries(item),
+            attempt_count(item),
             match item.state.as_str() {
-                "Waiting" => format!(", due {}", from_now(due_ms(item), now)),
+                "Waiting" => format!(", due {}", format_relative_time(due_ms(item), now)),
                 _ => String::new(),
             },
-            plain(&reason(item))
+            sanitize(&reason(item))
         );
-        for recipient in recipients_of(item, found) {
+        for recipient in recipients_of(item, response) {
             println!("  {}", recipient_line(recipient));
         }
     }
@@ -129,15 +136,15 @@ fn print_shown(message: Ulid, found: &ShowResponse) {
 
 fn recipients_of<'a>(
     item: &'a ItemSummary,
-    found: &'a ShowResponse,
+    response: &'a ShowResponse,
 ) -> impl Iterator<Item = &'a ShownRecipient> {
     let number = item.item.as_ref().map(|item| item.number);
-    let all = found.recipients.iter();
+    let all = response.recipients.iter();
     all.filter(move |recipient| recipient.item.as_ref().map(|item| item.number) == number)
 }
 
 fn recipient_line(recipient: &ShownRecipient) -> String {
-    let address = plain(&recipient.address);
+    let address = sanitize(&recipient.address);
     match &recipient.result {
         None => format!("{address}: not tried yet"),
         Some(result) => {
@@ -155,22 +162,22 @@ fn recipient_line(recipient: &ShownRecipient) -> String {
             let by = match result.remote_host.as_str() {
                 "" => String::new(),
                 host if result.never_reached && result.code > 0 => {
-                    format!(", {} takes no connection", plain(host))
+                    format!(", {} takes no connection", sanitize(host))
                 }
-                host => format!(" by {}", plain(host)),
+                host => format!(" by {}", sanitize(host)),
             };
             format!(
                 "{address}: {}{by}: {code}{}{}",
                 verdict.replace("verdict_", ""),
-                plain(&enhanced),
-                plain(&result.text)
+                sanitize(&enhanced),
+                sanitize(&result.text)
             )
         }
     }
 }
 
-fn shown_json(message: Ulid, found: &ShowResponse) -> Value {
-    let recipients: Vec<Value> = found
+fn message_json(message: Ulid, response: &ShowResponse) -> Value {
+    let recipients: Vec<Value> = response
         .recipients
         .iter()
         .map(|recipient| {
@@ -183,18 +190,18 @@ fn shown_json(message: Ulid, found: &ShowResponse) -> Value {
                     "result": result })
         })
         .collect();
-    let origin = found.origin.as_ref().map(|origin| {
+    let origin = response.origin.as_ref().map(|origin| {
         json!({ "client_address": origin.client_address, "helo": origin.helo, "edge": origin.edge })
     });
-    let items = found.items.iter().map(|item| {
-        let recipients = recipients_of(item, found).map(|recipient| recipient.address.clone());
+    let items = response.items.iter().map(|item| {
+        let recipients = recipients_of(item, response).map(|recipient| recipient.address.clone());
         item::json(&ItemSummary {
             recipients: recipients.collect(),
             ..item.clone()
         })
     });
     json!({
-        "message": message.to_string(), "finished": found.finished, "origin": origin,
+        "message": message.to_string(), "finished": response.finished, "origin": origin,
         "items": items.collect::<Vec<_>>(), "recipients": recipients,
     })
 }

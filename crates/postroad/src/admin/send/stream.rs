@@ -16,23 +16,27 @@ use crate::failure::Failure;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The server name and trust settings for TLS.
-pub struct Tls {
+pub struct TlsSettings {
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
 }
 
-impl Tls {
+impl TlsSettings {
     /// Creates the settings for `HOST:PORT`. A loopback connection cannot be intercepted, so
     /// without `ca` any certificate is accepted there, such as the self-signed one of `up`.
     ///
     /// # Errors
     /// The CA file `ca` is unusable.
-    pub fn new(server: &str, socket: &TcpStream, ca: Option<&Path>) -> Result<Tls, Failure> {
+    pub fn new(
+        server: &str,
+        socket: &TcpStream,
+        ca: Option<&Path>,
+    ) -> Result<TlsSettings, Failure> {
         let clients = TlsClients::new(ca).map_err(Failure::failed)?;
         let peer = socket.peer_addr().map_err(Failure::failed)?;
         let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
         let host = host.trim_matches(['[', ']']).to_owned();
-        Ok(Tls {
+        Ok(TlsSettings {
             name: ServerName::try_from(host).unwrap_or_else(|_| peer.ip().into()),
             config: match ca.is_none() && peer.ip().to_canonical().is_loopback() {
                 true => clients.unverified,
@@ -61,7 +65,7 @@ impl Stream {
     ///
     /// # Errors
     /// The handshake fails. The error includes advice.
-    pub fn into_tls(self, tls: &Tls) -> Result<Stream, String> {
+    pub fn into_tls(self, tls: &TlsSettings) -> Result<Stream, String> {
         let mut socket = match self {
             Stream::Clear(socket) => socket,
             secured => return Ok(secured),
@@ -96,10 +100,10 @@ impl Read for Stream {
 }
 
 impl Write for Stream {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Stream::Clear(socket) => socket.write(octets),
-            Stream::Secured(stream) => stream.write(octets),
+            Stream::Clear(socket) => socket.write(bytes),
+            Stream::Secured(stream) => stream.write(bytes),
         }
     }
 

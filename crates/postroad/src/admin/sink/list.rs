@@ -8,12 +8,12 @@ use util::clock::unix_ms;
 use webhook::stored::{CURSOR_PREFIX, Cursor, DEAD_LETTER_PREFIX, OWNER_KEY, Owner, Shard};
 
 use crate::admin::print_json;
-use crate::admin::table::{plain, span, table};
+use crate::admin::table::{format_span, sanitize, table};
 use crate::failure::Failure;
 use crate::settings::Output;
 
-/// Age at which a lease counts as unowned. Twice the takeover time, because two different clocks
-/// are compared.
+/// Milliseconds without renewal after which a webhook lease is shown as unowned. Twice the takeover
+/// time, because two different clocks are compared.
 const UNOWNED_AFTER_MS: u64 = 60_000;
 /// Lag at which a webhook counts as behind: twice the longest time that a batch may wait to fill.
 const BEHIND_AFTER_MS: u64 = 120_000;
@@ -122,11 +122,11 @@ fn to_json((name, sink): (&String, &Summary)) -> Value {
 
 fn to_row((name, sink): (&String, &Summary)) -> Vec<String> {
     vec![
-        plain(name),
+        sanitize(name),
         sink.state().to_owned(),
-        span(sink.lag_ms),
+        format_span(sink.lag_ms),
         sink.sent.to_string(),
         sink.dead_letters.to_string(),
-        plain(sink.problem.as_deref().unwrap_or_default()),
+        sanitize(sink.problem.as_deref().unwrap_or_default()),
     ]
 }

@@ -12,22 +12,22 @@ use proto::v1::{DestinationSummary, ItemFilter, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 
 use super::CONCURRENCY;
-use super::finding::{Failures, Finding};
-use crate::admin::item::{due_ms, tries};
+use super::finding::{DelayFinding, Failures};
+use crate::admin::item::{attempt_count, due_ms};
 use crate::failure::Failure;
 use crate::settings::pacing::Why;
 
-/// Maximum queue items read: ten pages.
+/// Maximum queue items read to explain a domain's delays: ten pages.
 pub const ITEMS_MAX: usize = 10_000;
 /// Maximum (tenant, sender domain) pairs whose route is queried: two rounds of concurrent requests.
 const SENDERS_MAX: usize = 2 * CONCURRENCY;
-/// Maximum recent deferrals searched for one of the items.
+/// Maximum recent deferral events searched to find the most recently deferred item.
 const EVENTS_MAX: usize = 100;
-/// Maximum time that a slow history may delay the output.
+/// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Builds the request about an item's route.
-pub fn request(item: &ItemSummary, class: &str) -> WhyRequest {
+/// Builds the request that asks the delivery nodes what delays this item's route.
+pub fn why_request(item: &ItemSummary, class: &str) -> WhyRequest {
     WhyRequest {
         destination: item.destination.clone(),
         tenant: item.tenant.clone(),
@@ -67,8 +67,9 @@ pub async fn explain(
     settings: &Why,
     queued: &[DestinationSummary],
     limit: usize,
-) -> Result<Vec<Finding>, Failure> {
-    // Avoid listing if possible: a listing without matches scans the whole queue.
+) -> Result<Vec<DelayFinding>, Failure> {
+    // Skip the listing if the destination has no queued mail, because a listing without matches
+    // scans the whole queue.
     let (items, more) = if queued.iter().any(|one| one.destination == destination) {
         list(client, destination, settings, limit).await?
     } else {
@@ -83,7 +84,7 @@ pub async fn explain(
     let mut senders: Vec<Vec<&ItemSummary>> = senders.into_values().collect();
     senders.sort_by_key(|items| Reverse(items.len()));
     let firsts = senders.iter().take(SENDERS_MAX);
-    let mut requests: Vec<WhyRequest> = firsts.map(|all| request(all[0], class)).collect();
+    let mut requests: Vec<WhyRequest> = firsts.map(|all| why_request(all[0], class)).collect();
     if requests.is_empty() {
         requests.push(WhyRequest {
             destination: destination.to_owned(),
@@ -94,11 +95,11 @@ pub async fn explain(
     }
     let questions = stream::iter(requests).map(|request| async move {
         let answer = client.explain_delay(request.clone()).await?;
-        Ok::<_, Failure>(Finding::new(&request, &answer, queued))
+        Ok::<_, Failure>(DelayFinding::new(&request, &answer, queued))
     });
-    let answers: Vec<Finding> = questions.buffered(CONCURRENCY).try_collect().await?;
+    let answers: Vec<DelayFinding> = questions.buffered(CONCURRENCY).try_collect().await?;
 
-    let routes = by_route(answers, senders);
+    let routes = group_by_route(answers, senders);
     let has_several = routes.len() > 1;
     let is_narrowed = has_several || settings.tenant.is_some() || settings.class.is_some();
     let mut findings = Vec::new();
@@ -120,11 +121,11 @@ pub async fn explain(
 
 /// Groups the senders whose responses describe the same route. A sender that was not queried joins
 /// its tenant's first route, or else the route with the most items.
-fn by_route(
-    answers: Vec<Finding>,
+fn group_by_route(
+    answers: Vec<DelayFinding>,
     senders: Vec<Vec<&ItemSummary>>,
-) -> Vec<(Finding, Vec<&ItemSummary>)> {
-    let mut routes: Vec<(Finding, Vec<&ItemSummary>)> = Vec::new();
+) -> Vec<(DelayFinding, Vec<&ItemSummary>)> {
+    let mut routes: Vec<(DelayFinding, Vec<&ItemSummary>)> = Vec::new();
     let mut senders = senders.into_iter();
     for answer in answers {
         let items = senders.next().unwrap_or_default();
@@ -144,7 +145,7 @@ fn by_route(
     routes
 }
 
-/// `a.example of tenant a`, for each sender domain.
+/// Returns the distinct senders of the items, each formatted like `a.example of tenant a`.
 fn describe_senders(items: &[&ItemSummary]) -> Vec<String> {
     let describe = |item: &&ItemSummary| match sender_domain(item) {
         "" => format!("<> of tenant {}", item.tenant),
@@ -160,10 +161,11 @@ fn describe_senders(items: &[&ItemSummary]) -> Vec<String> {
 async fn failures(client: &QueueClient, items: &[&ItemSummary]) -> Option<Failures> {
     let has_failed = |item: &&ItemSummary| {
         let is_error = !item.reason.is_empty() && !item.reason.starts_with(WAITING_FOR_LIMIT);
-        is_error && item.state != "Held" && tries(item) > 0
+        is_error && item.state != "Held" && attempt_count(item) > 0
     };
     let failed: Vec<&ItemSummary> = items.iter().copied().filter(has_failed).collect();
-    // Retries get rarer with age, so without a history the youngest item is the best guess.
+    // Guess that the youngest item failed most recently, because retries get rarer with age. The
+    // history is consulted below only if the errors differ.
     let mut last = *failed.iter().max_by_key(|item| item.arrived_ms)?;
     if failed.iter().any(|item| item.reason != last.reason) {
         last = last_deferred(client, &failed).await.unwrap_or(last);

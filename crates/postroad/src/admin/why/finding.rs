@@ -9,13 +9,13 @@ use proto::v1::{
     WhyResponse,
 };
 
-/// The seconds over which a node counts `NodeExplanation.accepted`.
-const ACCEPTED_SECONDS: u64 = 10;
+/// Length in seconds of the window over which a node counts `NodeExplanation.accepted`.
+const ACCEPTED_WINDOW_SECONDS: u64 = 10;
 const HOUR_SECONDS: u64 = 3_600;
 
 /// The delivery status of one destination's provider.
 #[derive(Clone, Debug, Default)]
-pub struct Finding {
+pub struct DelayFinding {
     pub request: WhyRequest,
     /// The provider names. Usually one, but pools with different smart hosts report different
     /// names.
@@ -23,24 +23,26 @@ pub struct Finding {
     pub hosts: Vec<String>,
     pub limits: Vec<SharedLimit>,
     pub binding: Option<Constraint>,
-    /// Nodes whose constraint is of the kind of `binding`.
-    pub bound_nodes: usize,
-    /// Nodes that hold mail for the provider or have a constraint.
+    /// Number of delivery nodes limited by the same kind of constraint as `binding`, the most
+    /// restrictive one.
+    pub constrained_nodes: usize,
+    /// Number of delivery nodes that hold mail for the provider or report a constraint on it.
     pub involved_nodes: usize,
-    pub answering_nodes: usize,
-    pub silent_nodes: u32,
+    pub responding_nodes: usize,
+    pub unresponsive_nodes: u32,
     pub connections: u64,
     /// The provider's recent acceptance rate, in messages per hour.
     pub measured_per_hour: u64,
-    /// The destination's items that wait or are leased.
+    /// Number of the destination's queue items that are waiting or leased.
     pub waiting: u64,
-    /// The destination's held items, which are not included in `waiting`.
+    /// Number of the destination's held queue items, which are not included in `waiting`.
     pub held: u64,
     /// Whether `waiting` and `held` cover all tenants and classes although the request named one.
     pub has_all_tenants: bool,
     /// The destination has more items than were read and counted.
     pub is_sampled: bool,
-    /// `waiting` together with the items of the provider's other destinations.
+    /// Number of waiting or leased items for all of the provider's destinations, including this
+    /// one.
     pub provider_waiting: u64,
     /// The provider has more destinations than were counted.
     pub is_lower_bound: bool,
@@ -56,7 +58,8 @@ pub struct Finding {
 pub struct Failures {
     pub items: u64,
     pub last_error: String,
-    /// When the first item is due. `None` if all are currently being attempted.
+    /// When the next item is due, in Unix milliseconds. `None` if all are currently being
+    /// attempted.
     pub next_try_ms: Option<u64>,
 }
 
@@ -67,13 +70,13 @@ pub enum Forecast {
     /// No delivery node answered.
     NoNode,
     /// Delivery is stopped indefinitely.
-    NoEnd,
+    BlockedIndefinitely,
     /// The last attempt failed for all of the mail.
     Failing,
     NoRate {
         pause_ms: u64,
     },
-    /// `total_ms` includes `pause_ms`.
+    /// The queue will be empty in `total_ms`, which includes a pause of `pause_ms`.
     In {
         total_ms: u64,
         pause_ms: u64,
@@ -90,16 +93,20 @@ pub enum RateSource {
     Declared,
 }
 
-impl Finding {
+impl DelayFinding {
     /// Merges the nodes' responses. `queued` has the item counts of all destinations in the queue.
-    pub fn new(asked: &WhyRequest, answer: &WhyResponse, queued: &[DestinationSummary]) -> Finding {
-        let mut found = Finding {
-            request: asked.clone(),
-            answering_nodes: answer.nodes.len(),
-            silent_nodes: answer.silent_nodes,
+    pub fn new(
+        request: &WhyRequest,
+        answer: &WhyResponse,
+        queued: &[DestinationSummary],
+    ) -> DelayFinding {
+        let mut found = DelayFinding {
+            request: request.clone(),
+            responding_nodes: answer.nodes.len(),
+            unresponsive_nodes: answer.silent_nodes,
             is_lower_bound: answer.more_destinations,
-            has_all_tenants: !asked.tenant.is_empty() || !asked.class.is_empty(),
-            ..Finding::default()
+            has_all_tenants: !request.tenant.is_empty() || !request.class.is_empty(),
+            ..DelayFinding::default()
         };
         for node in &answer.nodes {
             if !node.provider.is_empty() {
@@ -109,14 +116,15 @@ impl Finding {
             extend_unique(&mut found.limits, &node.limits);
             found.involved_nodes += usize::from(node.in_hand > 0 || node.binding.is_some());
             found.connections += u64::from(node.connections);
-            found.measured_per_hour += u64::from(node.accepted) * (HOUR_SECONDS / ACCEPTED_SECONDS);
+            found.measured_per_hour +=
+                u64::from(node.accepted) * (HOUR_SECONDS / ACCEPTED_WINDOW_SECONDS);
             found.is_lower_bound |= node.more_destinations;
         }
 
         let constraints = answer.nodes.iter().filter_map(|node| node.binding.as_ref());
         let constraints: Vec<&Constraint> = constraints.collect();
         if let Some(binding) = constraints.iter().copied().min_by_key(|one| rank(one)) {
-            found.bound_nodes = constraints
+            found.constrained_nodes = constraints
                 .iter()
                 .filter(|one| one.kind == binding.kind)
                 .count();
@@ -124,13 +132,13 @@ impl Finding {
         }
 
         let mut names: BTreeSet<&str> = answer.destinations.iter().map(String::as_str).collect();
-        names.insert(asked.destination.as_str());
+        names.insert(request.destination.as_str());
         for one in queued
             .iter()
             .filter(|one| names.contains(one.destination.as_str()))
         {
             found.provider_waiting += one.waiting + one.leased;
-            if one.destination == asked.destination {
+            if one.destination == request.destination {
                 (found.waiting, found.held) = (one.waiting + one.leased, one.held);
             }
         }
@@ -148,18 +156,18 @@ impl Finding {
     }
 
     /// Whether two findings have the same hosts, limits and pause, and can be shown as one.
-    pub fn is_same_route(&self, other: &Finding) -> bool {
-        let stop = |one: &Finding| one.blocking_constraint().map(|stop| stop.text.clone());
+    pub fn is_same_route(&self, other: &DelayFinding) -> bool {
+        let stop = |one: &DelayFinding| one.blocking_constraint().map(|stop| stop.text.clone());
         self.hosts == other.hosts && self.limits == other.limits && stop(self) == stop(other)
     }
 
     /// Combines a destination's routes into one finding: the first delayed route, with the total
     /// counts.
-    pub fn total(routes: &[Finding]) -> Finding {
+    pub fn total(routes: &[DelayFinding]) -> DelayFinding {
         let mut all = routes.iter();
         let first = all.find(|one| one.binding.is_some() || one.failures.is_some());
         let first = first.or(routes.first()).cloned().unwrap_or_default();
-        Finding {
+        DelayFinding {
             waiting: routes.iter().map(|one| one.waiting).sum(),
             held: routes.iter().map(|one| one.held).sum(),
             senders: Vec::new(),
@@ -174,7 +182,7 @@ impl Finding {
 
     /// Estimates the time to drain: the remaining pause plus the backlog at the best known rate.
     pub fn forecast(&self) -> Forecast {
-        if self.answering_nodes == 0 {
+        if self.responding_nodes == 0 {
             return Forecast::NoNode;
         }
         if self.provider_waiting == 0 && !self.is_lower_bound {
@@ -184,7 +192,7 @@ impl Finding {
             return Forecast::Failing;
         }
         let pause_ms = match self.blocking_constraint().map(|stop| stop.left_ms) {
-            Some(0) => return Forecast::NoEnd,
+            Some(0) => return Forecast::BlockedIndefinitely,
             left => left.unwrap_or(0),
         };
         let Some((per_hour, basis)) = self.rate() else {
@@ -199,8 +207,8 @@ impl Finding {
         }
     }
 
-    /// Returns the binding constraint if it blocks all mail. A constraint that stops only some
-    /// nodes while others deliver does not count.
+    /// Returns the most restrictive constraint if it blocks all mail. A constraint that stops only
+    /// some nodes while others deliver does not count.
     fn blocking_constraint(&self) -> Option<&Constraint> {
         use ConstraintKind::{HostsDown, NoAllocator, Paused, ProviderPause};
         let binding = self.binding.as_ref()?;
@@ -208,7 +216,8 @@ impl Finding {
             binding.kind(),
             Paused | ProviderPause | HostsDown | NoAllocator
         );
-        let others_deliver = self.bound_nodes < self.involved_nodes && self.measured_per_hour > 0;
+        let others_deliver =
+            self.constrained_nodes < self.involved_nodes && self.measured_per_hour > 0;
         (stops && !others_deliver).then_some(binding)
     }
 
@@ -232,8 +241,8 @@ impl Finding {
     }
 }
 
-/// Returns a constraint's sort key; the lowest is binding. Orders by kind, with unknown kinds last,
-/// then by longest duration.
+/// Returns a constraint's sort key, where the lowest is the most restrictive. Orders by kind, with
+/// unknown kinds last, then by longest duration.
 fn rank(constraint: &Constraint) -> (bool, i32, Reverse<(bool, u64)>) {
     let unknown = constraint.kind() == ConstraintKind::Unspecified;
     let lasts = (constraint.left_ms == 0, constraint.left_ms);

@@ -3,10 +3,12 @@
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
 
-use super::finding::Finding;
-use super::shown::{self, lines};
-use crate::admin::history::text::{or_fallback, time_ahead};
-use crate::admin::item::{self, due_ms, message_of, number_of, reason, tries};
+use super::display::{self, labelled_lines};
+use super::finding::DelayFinding;
+use crate::admin::history::text::{format_future_time, or_fallback};
+use crate::admin::item::{
+    self, attempt_count, due_ms, format_item_number, format_message_id, reason,
+};
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
@@ -14,11 +16,11 @@ use crate::settings::MessageSelector;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Held,
-    /// It was deferred, and its retry time has not come.
+    /// The item was deferred, and its retry time has not come.
     Deferred,
     Due,
     Leased,
-    /// Only the DSN to its sender is outstanding.
+    /// Delivery is finished, and only the bounce to the sender is outstanding.
     Settled,
 }
 
@@ -26,7 +28,7 @@ impl Stage {
     pub fn of_item(item: &ItemSummary, now: u64) -> Stage {
         // An item that was never tried has no retry time, even if the queue's clock is ahead of
         // ours.
-        let was_tried = tries(item) > 0 || !item.reason.is_empty();
+        let was_tried = attempt_count(item) > 0 || !item.reason.is_empty();
         match item.state.as_str() {
             "Held" => Stage::Held,
             "Leased" => Stage::Leased,
@@ -57,7 +59,7 @@ impl Stage {
 ///
 /// # Errors
 /// The message is unknown, or none of its items matches.
-pub fn choose(
+pub fn select_items(
     found: &ShowResponse,
     named: MessageSelector,
     tenant: Option<&str>,
@@ -88,8 +90,8 @@ pub fn choose(
 }
 
 /// Describes a message that has left the queue.
-pub fn finished(id: &str, ending: &str) -> String {
-    lines(&[
+pub fn describe_finished(id: &str, ending: &str) -> String {
+    labelled_lines(&[
         ("Message", id.to_owned()),
         (
             "State",
@@ -100,11 +102,11 @@ pub fn finished(id: &str, ending: &str) -> String {
 }
 
 /// Describes one item, including the finding about its provider if there is one.
-pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
+pub fn text(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> String {
     let id = format!(
         "{}.{}",
-        message_of(item.item.as_ref()),
-        number_of(item.item.as_ref())
+        format_message_id(item.item.as_ref()),
+        format_item_number(item.item.as_ref())
     );
     let (destination, tenant, class) = (&item.destination, &item.tenant, &item.class);
     let mut all = vec![(
@@ -121,7 +123,10 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
             ),
         ]),
         Stage::Deferred => all.extend([
-            ("State", format!("deferred, tried {} time(s)", tries(item))),
+            (
+                "State",
+                format!("deferred, tried {} time(s)", attempt_count(item)),
+            ),
             (
                 "Held by",
                 format!("its retry time, after: {}", reason(item)),
@@ -131,7 +136,7 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
                 "Until",
                 format!(
                     "{}; `postroad queue retry {id}` makes it due now",
-                    time_ahead(due_ms(item), now)
+                    format_future_time(due_ms(item), now)
                 ),
             ),
         ]),
@@ -154,18 +159,18 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
             format!("due, but no delivery node takes it now: {}", item.paused),
         )),
     }
-    let mut text = lines(&all);
+    let mut text = labelled_lines(&all);
     if let Some(finding) = finding {
-        text += &shown::text(finding, now);
+        text += &display::text(finding, now);
     }
     text
 }
 
 /// Returns the item's JSON as in `queue list`, plus its stage and the finding.
-pub fn to_json(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> Value {
+pub fn to_json(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Value {
     let mut all = item::json(item);
     all["stage"] = json!(Stage::of_item(item, now).name());
-    all["why"] = finding.map_or(Value::Null, |finding| shown::to_json(finding, now));
+    all["why"] = finding.map_or(Value::Null, |finding| display::to_json(finding, now));
     all
 }
 
@@ -201,15 +206,15 @@ mod tests {
 
     #[test]
     fn an_unknown_message_fails_and_a_finished_one_does_not() {
-        let unknown = choose(&ShowResponse::default(), named(""), None, None).unwrap_err();
+        let unknown = select_items(&ShowResponse::default(), named(""), None, None).unwrap_err();
         assert!(unknown.to_string().contains("does not know"), "{unknown}");
         let done = ShowResponse {
             found: true,
             finished: "delivered".into(),
             ..ShowResponse::default()
         };
-        assert_eq!(choose(&done, named(""), None, None), Ok(Vec::new()));
-        assert!(finished(ID, "delivered").contains("\nState: finished: delivered;"));
+        assert_eq!(select_items(&done, named(""), None, None), Ok(Vec::new()));
+        assert!(describe_finished(ID, "delivered").contains("\nState: finished: delivered;"));
     }
 
     #[test]
@@ -220,12 +225,12 @@ mod tests {
             ..ShowResponse::default()
         };
         assert_eq!(
-            choose(&found, named(".1"), Some("shop"), Some("bulk")).unwrap(),
+            select_items(&found, named(".1"), Some("shop"), Some("bulk")).unwrap(),
             found.items
         );
-        assert!(choose(&found, named(".2"), None, None).is_err());
-        assert!(choose(&found, named(""), Some("bank"), None).is_err());
-        assert!(choose(&found, named(""), None, Some("default")).is_err());
+        assert!(select_items(&found, named(".2"), None, None).is_err());
+        assert!(select_items(&found, named(""), Some("bank"), None).is_err());
+        assert!(select_items(&found, named(""), None, Some("default")).is_err());
     }
 
     #[test]
@@ -247,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deferred_item_gives_the_reply_the_time_and_the_field() {
+    fn deferred_item_shows_reply_retry_time_and_setting() {
         let item = queued("Waiting", "451 later\r\nUntil: \x1b[2J", 300_000);
         let expected = format!(
             "Item: {ID}.1 to example.com, tenant shop, class bulk\n\
@@ -282,6 +287,6 @@ mod tests {
             let output = text(item, None, 0);
             assert!(output.contains(part), "{output}");
         }
-        assert!(text(&leased, Some(&Finding::default()), 0).contains("\nProvider: "));
+        assert!(text(&leased, Some(&DelayFinding::default()), 0).contains("\nProvider: "));
     }
 }

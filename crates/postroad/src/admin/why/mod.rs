@@ -4,7 +4,7 @@
 //! domain.rs   asks about the mail of one domain
 //! overview.rs the domains with the most mail
 //! finding.rs  the answers of all delivery nodes as one, and when the queue will be empty
-//! shown.rs    a finding for people and for programs
+//! client_settings.rs    a finding for people and for programs
 //! items.rs    what an item waits for
 //! ```
 
@@ -12,25 +12,25 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 use serde_json::{Value, json};
-use suppression::{Entry, Table};
+use suppression::{Entry, SuppressionTable};
 use util::clock::unix_ms;
 
 use super::names::{self, Selection};
-use super::table::plain;
+use super::table::sanitize;
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::pacing::{Subject, Why};
 use crate::settings::{MessageSelector, Output};
 
+mod display;
 mod domain;
 mod finding;
 mod items;
 mod overview;
-mod shown;
 #[cfg(test)]
 mod tests;
 
-use finding::Finding;
+use finding::DelayFinding;
 use items::Stage;
 
 /// Maximum concurrent requests. Each waits up to two seconds for an unresponsive node.
@@ -45,39 +45,42 @@ pub async fn run(settings: Why) -> Result<(), Failure> {
     match &settings.subject {
         None => overview::run(&client, &settings).await,
         Some(Subject::Message(named)) => message(&client, *named, &settings).await,
-        Some(Subject::Destination(name)) => destination(&client, name, None, &settings).await,
+        Some(Subject::Destination(name)) => {
+            explain_destination(&client, name, None, &settings).await
+        }
         Some(Subject::Address {
             address,
             destination: name,
-        }) => destination(&client, name, Some(address), &settings).await,
+        }) => explain_destination(&client, name, Some(address), &settings).await,
     }
 }
 
 /// A destination's provider, and the limit, pause or outage that the delivery nodes report for it.
-pub struct Cause {
+pub struct DelayCause {
     pub provider: String,
     pub held_by: Option<String>,
 }
 
-/// Queries the route of `item`, or else the default route, without reading the queue.
-pub async fn cause(
+/// Asks the delivery nodes what delays mail to `destination`, on the route of `item` or else the
+/// default route. Does not read the queue's items.
+pub async fn delay_cause(
     client: &QueueClient,
     destination: &str,
     item: Option<&ItemSummary>,
-) -> Result<Cause, Failure> {
+) -> Result<DelayCause, Failure> {
     let request = match item {
-        Some(item) => domain::request(item, &item.class),
+        Some(item) => domain::why_request(item, &item.class),
         None => WhyRequest {
             destination: destination.to_owned(),
             ..WhyRequest::default()
         },
     };
     let answer = client.explain_delay(request.clone()).await?;
-    let finding = Finding::new(&request, &answer, &[]);
-    let is_held = finding.binding.is_some() || finding.answering_nodes == 0;
-    Ok(Cause {
+    let finding = DelayFinding::new(&request, &answer, &[]);
+    let is_held = finding.binding.is_some() || finding.responding_nodes == 0;
+    Ok(DelayCause {
         provider: finding.providers.join(", "),
-        held_by: is_held.then(|| shown::held_by(&finding)),
+        held_by: is_held.then(|| display::describe_cause(&finding)),
     })
 }
 
@@ -90,7 +93,7 @@ fn selection<'a>(settings: &'a Why, destination: Option<&'a str>) -> Selection<'
     }
 }
 
-async fn destination(
+async fn explain_destination(
     client: &QueueClient,
     name: &str,
     address: Option<&str>,
@@ -98,9 +101,9 @@ async fn destination(
 ) -> Result<(), Failure> {
     let queued = client.admin().summary(0).await?.destinations;
     let routes = domain::explain(client, name, settings, &queued, domain::ITEMS_MAX).await?;
-    let total = Finding::total(&routes);
+    let total = DelayFinding::total(&routes);
     if total.waiting + total.held == 0 {
-        names::warn(client, selection(settings, Some(name))).await;
+        names::warn_about_unknown_names(client, selection(settings, Some(name))).await;
         if !name.contains(['.', ':']) {
             eprintln!("postroad: if you meant a message: an id has 26 letters and digits");
         }
@@ -111,21 +114,25 @@ async fn destination(
     };
     let now = unix_ms();
     if settings.output == Output::Json {
-        let mut all = shown::to_json(&total, now);
-        all["routes"] = routes.iter().map(|one| shown::to_json(one, now)).collect();
-        all["suppressed"] = suppressed.iter().map(shown::suppression_json).collect();
+        let mut all = display::to_json(&total, now);
+        all["routes"] = routes
+            .iter()
+            .map(|one| display::to_json(one, now))
+            .collect();
+        all["suppressed"] = suppressed.iter().map(display::suppression_json).collect();
         print_json(&all);
         return Ok(());
     }
     for entry in &suppressed {
-        print!("{}", shown::suppression(entry));
+        print!("{}", display::suppression(entry));
     }
-    let blocks: Vec<String> = routes.iter().map(|one| shown::text(one, now)).collect();
+    let blocks: Vec<String> = routes.iter().map(|one| display::text(one, now)).collect();
     print!("{}", blocks.join("\n"));
     Ok(())
 }
 
-/// The entries that suppress an address, on the list of the chosen tenant or of any.
+/// Returns the suppression entries that cover an address, from the selected tenant's list or else
+/// from all tenants' lists.
 async fn suppressions(
     client: &QueueClient,
     address: &str,
@@ -146,7 +153,7 @@ async fn suppressions(
             vec![default.to_owned()]
         }),
     };
-    let lists = Table::open(client).await?;
+    let lists = SuppressionTable::open(client).await?;
     let lookups = stream::iter(&tenants).map(|tenant| lists.covering(tenant, &address));
     let found: Vec<Vec<Entry>> = lookups.buffered(CONCURRENCY).try_collect().await?;
     Ok(found.into_iter().flatten().collect())
@@ -159,16 +166,17 @@ async fn message(
 ) -> Result<(), Failure> {
     let found = client.admin().show(named.message).await?;
     let (tenant, class) = (settings.tenant.as_deref(), settings.class.as_deref());
-    let chosen = items::choose(&found, named, tenant, class)?;
+    let chosen = items::select_items(&found, named, tenant, class)?;
     let now = unix_ms();
     let needs_query = |item: &ItemSummary| Stage::of_item(item, now).depends_on_provider();
-    // A summary reads every destination of every shard, so all items share one.
+    // Fetch the queue summary once for all items, because it reads every destination of every
+    // shard.
     let queued = match chosen.iter().any(needs_query) {
         true => client.admin().summary(0).await?.destinations,
         false => Vec::new(),
     };
     let queries = stream::iter(&chosen).map(|item| query_provider(client, item, &queued, now));
-    let findings: Vec<Option<Finding>> = queries.buffered(CONCURRENCY).try_collect().await?;
+    let findings: Vec<Option<DelayFinding>> = queries.buffered(CONCURRENCY).try_collect().await?;
     let (id, explained) = (named.message.to_string(), chosen.iter().zip(&findings));
     if settings.output == Output::Json {
         let all: Vec<Value> = explained
@@ -176,7 +184,10 @@ async fn message(
             .collect();
         print_json(&json!({ "message": id, "finished": found.finished, "items": all }));
     } else if chosen.is_empty() {
-        print!("{}", items::finished(&id, &plain(&found.finished)));
+        print!(
+            "{}",
+            items::describe_finished(&id, &sanitize(&found.finished))
+        );
     } else {
         let all: Vec<String> = explained
             .map(|(item, finding)| items::text(item, finding.as_ref(), now))
@@ -193,11 +204,11 @@ async fn query_provider(
     item: &ItemSummary,
     queued: &[DestinationSummary],
     now: u64,
-) -> Result<Option<Finding>, Failure> {
+) -> Result<Option<DelayFinding>, Failure> {
     if !Stage::of_item(item, now).depends_on_provider() {
         return Ok(None);
     }
-    let request = domain::request(item, &item.class);
+    let request = domain::why_request(item, &item.class);
     let answer = client.explain_delay(request.clone()).await?;
-    Ok(Some(Finding::new(&request, &answer, queued)))
+    Ok(Some(DelayFinding::new(&request, &answer, queued)))
 }

@@ -8,9 +8,9 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use util::clock::unix_ms;
 
-use super::finding::Finding;
-use super::{CONCURRENCY, domain, selection, shown};
-use crate::admin::table::{plain, table, truncate_text};
+use super::finding::DelayFinding;
+use super::{CONCURRENCY, display, domain, selection};
+use crate::admin::table::{sanitize, table, truncate_text};
 use crate::admin::{names, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -20,13 +20,14 @@ use crate::settings::pacing::Why;
 const DOMAINS_MAX: usize = 10;
 /// Maximum items read per domain: one page.
 const ITEMS_MAX: usize = 1_000;
-/// Characters of a cause in the table; `why DOMAIN` shows all of it.
-const CAUSE_MAX: usize = 160;
+/// Maximum characters of a delay's cause in the table. `postroad why DOMAIN` shows the full text.
+const CAUSE_CHARS_MAX: usize = 160;
 
 pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
     let queued = client.admin().summary(0).await?.destinations;
-    let fullest: Vec<String> = if settings.tenant.is_some() || settings.class.is_some() {
-        // The summary does not tell tenants and classes apart.
+    let largest_destinations: Vec<String> = if settings.tenant.is_some() || settings.class.is_some()
+    {
+        // Count from a listing, because the queue summary is not broken down by tenant or class.
         let (items, _) = domain::list(client, "", settings, domain::ITEMS_MAX).await?;
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for item in items {
@@ -41,17 +42,23 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
             .filter(|one| one.waiting + one.leased + one.held > 0);
         with_mail.map(|one| one.destination.clone()).collect()
     };
-    if fullest.is_empty() {
-        names::warn(client, selection(settings, None)).await;
+    if largest_destinations.is_empty() {
+        names::warn_about_unknown_names(client, selection(settings, None)).await;
     }
-    let questions = stream::iter(fullest.iter().take(DOMAINS_MAX))
+    let questions = stream::iter(largest_destinations.iter().take(DOMAINS_MAX))
         .map(|name| domain::explain(client, name, settings, &queued, ITEMS_MAX));
-    let routes: Vec<Vec<Finding>> = questions.buffered(CONCURRENCY).try_collect().await?;
-    let mut findings: Vec<Finding> = routes.into_iter().flatten().collect();
+    let routes: Vec<Vec<DelayFinding>> = questions.buffered(CONCURRENCY).try_collect().await?;
+    let mut findings: Vec<DelayFinding> = routes.into_iter().flatten().collect();
     findings.sort_by_key(|one| Reverse(one.waiting + one.held));
-    let (more, now) = (fullest.len().saturating_sub(DOMAINS_MAX), unix_ms());
+    let (more, now) = (
+        largest_destinations.len().saturating_sub(DOMAINS_MAX),
+        unix_ms(),
+    );
     if settings.output == Output::Json {
-        let all: Vec<Value> = findings.iter().map(|it| shown::to_json(it, now)).collect();
+        let all: Vec<Value> = findings
+            .iter()
+            .map(|it| display::to_json(it, now))
+            .collect();
         print_json(&json!({ "destinations": all, "more": more }));
     } else if findings.is_empty() {
         println!("no mail is waiting");
@@ -66,13 +73,16 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
     Ok(())
 }
 
-fn row(finding: &Finding) -> Vec<String> {
+fn row(finding: &DelayFinding) -> Vec<String> {
     let more = if finding.is_sampled { "+" } else { "" };
     vec![
-        plain(&finding.request.destination),
+        sanitize(&finding.request.destination),
         format!("{}{more}", finding.waiting),
         finding.held.to_string(),
-        plain(&finding.providers.join(", ")),
-        truncate_text(&plain(&shown::held_by(finding)), CAUSE_MAX),
+        sanitize(&finding.providers.join(", ")),
+        truncate_text(
+            &sanitize(&display::describe_cause(finding)),
+            CAUSE_CHARS_MAX,
+        ),
     ]
 }

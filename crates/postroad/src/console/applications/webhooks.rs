@@ -10,10 +10,10 @@ use web::{Page, Params, Tone};
 use webhook::stored::{Action, DeadLetter, Shard};
 
 use crate::admin::sink::list::{Summary, summaries};
-use crate::admin::sink::{letters, send_request, send_request_to_all, shards_of};
-use crate::admin::table::span;
+use crate::admin::sink::{list_dead_letters, send_request, send_request_to_all, webhook_shards};
+use crate::admin::table::format_span;
 use crate::console::Console;
-use crate::console::page::{read, respond, shell_quote, status};
+use crate::console::page::{respond, shell_quote, status, with_read_timeout};
 use crate::console::reports::paging::paged;
 use crate::failure::Failure;
 use crate::settings::Moment;
@@ -24,7 +24,7 @@ fn link(name: &str) -> String {
     web::url(PATH, &[("name", name)])
 }
 
-fn state(sink: &Summary) -> Markup {
+fn state_badge(sink: &Summary) -> Markup {
     let tone = match sink.state() {
         "ok" => Tone::Good,
         "suspended" => Tone::Neutral,
@@ -34,27 +34,27 @@ fn state(sink: &Summary) -> Markup {
     web::badge(tone, sink.state())
 }
 
-pub fn none() -> Markup {
+pub fn empty_state() -> Markup {
     let hint = html! { "Declare an EventSink to have events posted to your application." };
     web::empty("No webhooks", hint)
 }
 
-/// The table of all webhooks.
+/// Renders the table of all webhooks.
 pub async fn list(console: &Console, params: &Params) -> Result<Markup, Failure> {
-    let shards = shards_of(&console.client).await?;
+    let shards = webhook_shards(&console.client).await?;
     let sinks: Vec<(String, Summary)> = summaries(&shards).await?.into_iter().collect();
     if sinks.is_empty() {
-        return Ok(none());
+        return Ok(empty_state());
     }
     let (shown, pager) = paged(&sinks, params, "webhooks", "/applications");
     let rows = html! {
         @for (name, sink) in shown {
             tr {
                 td { a href=(link(name)) { (name) } }
-                td { (state(sink)) }
-                td.num { (span(sink.lag_ms)) }
-                td.num { (web::number(sink.sent)) }
-                td.num { a href=(link(name)) { (web::number(sink.dead_letters as u64)) } }
+                td { (state_badge(sink)) }
+                td.num { (format_span(sink.lag_ms)) }
+                td.num { (web::format_number(sink.sent)) }
+                td.num { a href=(link(name)) { (web::format_number(sink.dead_letters as u64)) } }
                 td.wide { (sink.problem.as_deref().unwrap_or_default()) }
             }
         }
@@ -71,7 +71,7 @@ pub async fn list(console: &Console, params: &Params) -> Result<Markup, Failure>
 }
 
 async fn find(console: &Console, name: &str) -> Result<(Vec<Shard>, Summary), Failure> {
-    let shards = shards_of(&console.client).await?;
+    let shards = webhook_shards(&console.client).await?;
     let sink = summaries(&shards).await?.remove(name).ok_or_else(|| {
         Failure::usage("There is no such webhook. The page Applications lists those that run.")
     })?;
@@ -86,7 +86,7 @@ fn page(name: &str) -> Page {
 pub async fn show(State(console): State<Console>, uri: Uri) -> Response {
     let params = Params::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
-    let content = read(details(&console, name, &params, outcome(&params))).await;
+    let content = with_read_timeout(details(&console, name, &params, outcome(&params))).await;
     respond(&console, page(name), content)
 }
 
@@ -107,8 +107,8 @@ async fn details(
     notice: Markup,
 ) -> Result<Markup, Failure> {
     let (shards, sink) = find(console, name).await?;
-    // Delivery nodes limit the number of dead letters in each shard.
-    let found = letters(&shards, name).await?;
+    // Reading all dead letters is bounded, because delivery nodes limit their number in each shard.
+    let found = list_dead_letters(&shards, name).await?;
     let newest_first = found.into_iter().rev();
     let dead: Vec<DeadLetter> = newest_first.map(|(_, letter)| letter.value).collect();
     let (shown, pager) = paged(&dead, params, "page", &link(name));
@@ -121,9 +121,9 @@ async fn details(
         (notice)
         dl.facts {
             dt { "Name" } dd { (name) }
-            dt { "State" } dd { (state(&sink)) }
-            dt { "Lag" } dd { (span(sink.lag_ms)) }
-            dt { "Events sent" } dd { (web::number(sink.sent)) }
+            dt { "State" } dd { (state_badge(&sink)) }
+            dt { "Lag" } dd { (format_span(sink.lag_ms)) }
+            dt { "Events sent" } dd { (web::format_number(sink.sent)) }
             @if let Some(problem) = &sink.problem { dt { "Problem" } dd { (problem) } }
         }
         (form(name, "test", html! { button { "Send a test event" } }))
@@ -137,7 +137,7 @@ async fn details(
         @if dead.is_empty() {
             (web::empty("No dead letters", html! { "Events that the receiver refuses go here." }))
         } @else {
-            (letter_table(shown))
+            (dead_letter_table(shown))
             (pager)
             (form(name, "redeliver", html! { button { "Redeliver all " (dead.len()) } }))
         }
@@ -154,7 +154,7 @@ fn form(name: &str, action: &str, fields: Markup) -> Markup {
     }
 }
 
-fn letter_table(shown: &[DeadLetter]) -> Markup {
+fn dead_letter_table(shown: &[DeadLetter]) -> Markup {
     let now = unix_ms();
     let rows = html! {
         @for letter in shown {
@@ -180,7 +180,7 @@ fn letter_table(shown: &[DeadLetter]) -> Markup {
     )
 }
 
-fn action_of(form: &Params, now: u64) -> Result<Action, Failure> {
+fn parse_action(form: &Params, now: u64) -> Result<Action, Failure> {
     match form.get("do") {
         Some("test") => Ok(Action::Test(())),
         Some("redeliver") => Ok(Action::Redeliver(())),
@@ -199,7 +199,7 @@ fn action_of(form: &Params, now: u64) -> Result<Action, Failure> {
 }
 
 async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Failure> {
-    let action = action_of(form, unix_ms())?;
+    let action = parse_action(form, unix_ms())?;
     let (shards, _) = find(console, name).await?;
     match action {
         // `shards` is not empty, because the webhook was found in one.
@@ -219,7 +219,7 @@ pub async fn act(State(console): State<Console>, body: Bytes) -> Response {
     };
     let status = status(&failure);
     let notice = web::notice(Tone::Bad, html! { (failure.to_string()) });
-    let content = read(details(&console, name, &form, notice)).await;
+    let content = with_read_timeout(details(&console, name, &form, notice)).await;
     respond(&console, page(name).status(status), content)
 }
 
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_replay_needs_a_start_in_the_past() {
-        let action = |text: &str| action_of(&Params::parse(text.as_bytes()), 100_000);
+        let action = |text: &str| parse_action(&Params::parse(text.as_bytes()), 100_000);
         assert!(matches!(
             action("do=replay&since=1m"),
             Ok(Action::Replay(40_000))

@@ -6,7 +6,9 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message;
 use resource::document::{AccountBody, DomainBody};
-use resource::{Catalog, Compiled, DocumentKey, DocumentKind, Documents, apex, domain_of_key};
+use resource::{
+    Catalog, CompiledResources, DocumentKey, DocumentKind, Documents, apex, domain_of_key,
+};
 
 use crate::admin::get::read_bodies;
 use crate::admin::suppress::own_tenant;
@@ -16,9 +18,10 @@ use crate::failure::Failure;
 /// The parts of the config that the pages display.
 pub struct Resources {
     pub catalog: Catalog,
-    /// Sorted by domain, without retired ones.
+    /// The declared domains, sorted by domain name. Excludes retired domains, which remain only for
+    /// queued mail.
     pub domains: Vec<(DocumentKey, DomainBody)>,
-    /// Sorted by namespace and name.
+    /// The submission accounts, sorted by namespace and name.
     pub accounts: Vec<(DocumentKey, AccountBody)>,
     dkim_keys: Vec<DocumentKey>,
     /// The declared webhooks, sorted by namespace and name.
@@ -33,7 +36,7 @@ pub fn directory(console: &Console) -> Option<&Path> {
 }
 
 /// Runs file I/O or slow work on the blocking pool, off the threads that handle mail.
-pub async fn blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let joined = tokio::task::spawn_blocking(work).await;
@@ -48,26 +51,27 @@ impl Resources {
                 let (compiled, _) = compiled.map_err(Failure::failed)?;
                 Ok(Resources::from_files(&compiled))
             };
-            return blocking(work).await;
+            return run_blocking(work).await;
         }
         if own_tenant(&console.client).is_some() {
-            let bodies = page::read(console.client.config().tenant_resources()).await?;
+            let bodies =
+                page::with_read_timeout(console.client.config().tenant_resources()).await?;
             let keys: Vec<String> = bodies.keys().cloned().collect();
-            return blocking(move || Ok(Resources::from_queue(&keys, bodies))).await;
+            return run_blocking(move || Ok(Resources::from_queue(&keys, bodies))).await;
         }
         // Request the status first: it fails immediately if rejected, whereas the watch would keep
         // retrying.
-        let view = page::read(console.client.config().status()).await?;
+        let view = page::with_read_timeout(console.client.config().status()).await?;
         let bodies = if view.documents.is_empty() {
             BTreeMap::new()
         } else {
-            page::read(read_bodies(&console.client)).await?
+            page::with_read_timeout(read_bodies(&console.client)).await?
         };
         let keys: Vec<String> = view.documents.into_iter().map(|one| one.key).collect();
-        blocking(move || Ok(Resources::from_queue(&keys, bodies))).await
+        run_blocking(move || Ok(Resources::from_queue(&keys, bodies))).await
     }
 
-    pub fn from_files(compiled: &Compiled) -> Resources {
+    pub fn from_files(compiled: &CompiledResources) -> Resources {
         let documents = compiled.documents.iter();
         let bodies = documents.map(|one| (one.key.clone(), one.body.clone()));
         let keys = compiled.keys.iter();
@@ -76,14 +80,16 @@ impl Resources {
         Resources::new(compiled.catalog(), &bodies.collect(), keys.collect())
     }
 
-    /// `keys` also names the sealed documents, whose bodies only delivery nodes get.
+    /// Builds the resources from the queue's config documents. `keys` also lists encrypted
+    /// documents, whose bodies only delivery nodes receive.
     fn from_queue(keys: &[String], bodies: BTreeMap<String, Bytes>) -> Resources {
         let bodies: BTreeMap<DocumentKey, Bytes> = bodies
             .into_iter()
             .filter_map(|(key, body)| Some((key.parse::<DocumentKey>().ok()?, body)))
             .collect();
         let mut documents = Documents::default();
-        // Nodes report the documents that they reject, and `postroad config status` shows them.
+        // Ignore invalid documents here. Nodes report them, and `postroad config status` shows
+        // them.
         let _ = documents.apply_changes(bodies.clone(), []);
         let keys = keys
             .iter()
@@ -116,15 +122,16 @@ impl Resources {
         }
     }
 
-    /// The DKIM selectors of a declared domain. A wildcard without keys uses those of its apex.
+    /// Returns the DKIM selectors of a declared domain. A wildcard domain without keys uses those
+    /// of its parent domain.
     pub fn selectors(&self, declared: &str) -> Vec<String> {
         let Some(key) = self.key_of(declared) else {
             return Vec::new();
         };
         let own = self.own_selectors(key);
         match self.key_of(apex(declared)) {
-            Some(above) if own.is_empty() && above.namespace == key.namespace => {
-                self.own_selectors(above)
+            Some(parent) if own.is_empty() && parent.namespace == key.namespace => {
+                self.own_selectors(parent)
             }
             _ => own,
         }

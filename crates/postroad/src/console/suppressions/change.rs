@@ -6,23 +6,25 @@ use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use suppression::file::{self, Options};
-use suppression::{Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, normalize_tenant};
+use suppression::{
+    Cause, DAY_MS, Entry, SuppressionTable, TEXT_BYTES_MAX, clean_text, normalize_tenant,
+};
 use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use crate::admin::suppress::{actor, merge, normalize, own_tenant, put_all};
 use crate::console::Console;
-use crate::console::domains::resources::blocking;
+use crate::console::domains::resources::run_blocking;
 use crate::console::page::{respond, status};
 use crate::failure::Failure;
 use crate::settings::suppress::DAYS_MAX;
 
-/// Problems of an import that the page lists: a screenful.
+/// Maximum import problems listed on the page: one screen.
 const PROBLEMS_SHOWN_MAX: usize = 20;
-/// The counts that an import reports, as query fields.
+/// Names of the query parameters that carry an import's result counts.
 const IMPORT_COUNTS: [&str; 4] = ["imported", "unchanged", "expired", "invalid"];
 
-pub fn cause_of(params: &Params) -> Result<Option<Cause>, Failure> {
+pub fn parse_cause(params: &Params) -> Result<Option<Cause>, Failure> {
     let named = |name: &str| {
         let found = Cause::ALL.into_iter().find(|cause| cause.as_str() == name);
         found.ok_or_else(|| Failure::usage("Unknown cause. Choose one from the list."))
@@ -38,8 +40,9 @@ pub fn cause_options(params: &Params) -> Markup {
     }
 }
 
-/// The notice after a redirect. It takes only known words and numbers from the query.
-pub fn outcome(params: &Params) -> Markup {
+/// Renders the result notice after a redirect. Uses only known keywords and numbers from the query,
+/// so that a link cannot inject text.
+pub fn outcome_notice(params: &Params) -> Markup {
     let text = match params.get("done") {
         Some("added") => "The address is suppressed.".to_owned(),
         Some("removed") => "The entry was removed. Any entry below still applies.".to_owned(),
@@ -47,7 +50,7 @@ pub fn outcome(params: &Params) -> Markup {
         Some("imported") => {
             let count = |name: &str| params.get(name).and_then(|text| text.parse::<u64>().ok());
             let [new, old, expired, invalid] =
-                IMPORT_COUNTS.map(|name| web::number(count(name).unwrap_or(0)));
+                IMPORT_COUNTS.map(|name| web::format_number(count(name).unwrap_or(0)));
             format!("{new} imported, {old} already listed, {expired} expired, {invalid} invalid.")
         }
         _ => return html! {},
@@ -70,7 +73,7 @@ fn tenant_field(console: &Console, form: &Params) -> Markup {
     }
 }
 
-/// Shows the entries that suppress an address now.
+/// Redirects to the list of entries that now suppress `address`, with a result notice.
 fn redirect(done: &str, tenant: &str, address: &str) -> Response {
     let fields = [("done", done), ("tenant", tenant), ("q", address)];
     Redirect::to(&web::url("/suppressions", &fields)).into_response()
@@ -126,7 +129,7 @@ fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Respo
     )
 }
 
-fn entry_of(form: &Params, tenant: String, now: u64) -> Result<Entry, Failure> {
+fn parse_entry(form: &Params, tenant: String, now: u64) -> Result<Entry, Failure> {
     let note = form.get("note").unwrap_or_default();
     if note.len() > TEXT_BYTES_MAX {
         return Err(Failure::Usage(format!(
@@ -142,7 +145,7 @@ fn entry_of(form: &Params, tenant: String, now: u64) -> Result<Entry, Failure> {
     Ok(Entry {
         tenant,
         address: normalize(form.get("address").unwrap_or_default())?,
-        cause: cause_of(form)?.unwrap_or_default(),
+        cause: parse_cause(form)?.unwrap_or_default(),
         event: None,
         actor: actor(),
         note: clean_text(note),
@@ -158,7 +161,7 @@ pub async fn add(State(console): State<Console>, body: Bytes) -> Response {
 }
 
 async fn try_add(console: &Console, form: &Params) -> Result<Response, Failure> {
-    let entry = entry_of(form, tenant_of(console, form)?, unix_ms())?;
+    let entry = parse_entry(form, tenant_of(console, form)?, unix_ms())?;
     put_all(&console.client, std::slice::from_ref(&entry)).await?;
     Ok(redirect("added", &entry.tenant, &entry.address))
 }
@@ -172,7 +175,7 @@ pub async fn remove(State(console): State<Console>, body: Bytes) -> Response {
 async fn try_remove(console: &Console, form: &Params) -> Result<Response, Failure> {
     let tenant = tenant_of(console, form)?;
     let address = normalize(form.get("address").unwrap_or_default())?;
-    let lists = Table::open(&console.client).await?;
+    let lists = SuppressionTable::open(&console.client).await?;
     let removed = lists.remove(&tenant, &address).await?;
     let done = if removed.is_some() {
         "removed"
@@ -232,7 +235,7 @@ fn read_list(form: &Params, tenant: &str) -> Result<file::Import, Failure> {
     let options = Options {
         tenant,
         only_this_tenant: true,
-        cause: cause_of(form)?,
+        cause: parse_cause(form)?,
         ..Options::default()
     };
     let text = form.all("list").next().unwrap_or_default();
@@ -262,7 +265,7 @@ pub async fn import(State(console): State<Console>, body: Bytes) -> Response {
 async fn try_import(console: &Console, form: &Params) -> Result<Response, Failure> {
     let tenant = tenant_of(console, form)?;
     let input = (form.clone(), tenant.clone());
-    let found = blocking(move || read_list(&input.0, &input.1)).await?;
+    let found = run_blocking(move || read_list(&input.0, &input.1)).await?;
     let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
@@ -292,8 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_checked() {
-        let entry = |text: &str| entry_of(&form(text), "shop".into(), 5);
+    fn entry_form_is_validated() {
+        let entry = |text: &str| parse_entry(&form(text), "shop".into(), 5);
         let good = entry("address=Ann@A.example&days=2&cause=bounce").unwrap();
         assert_eq!(good.address, "ann@a.example");
         assert_eq!(
@@ -321,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_repeats_no_text_from_the_query() {
-        assert_eq!(outcome(&form("done=call+us")).0, "");
-        let notice = outcome(&form("done=imported&imported=1200&invalid=call+us")).0;
+    fn notice_does_not_echo_query_text() {
+        assert_eq!(outcome_notice(&form("done=call+us")).0, "");
+        let notice = outcome_notice(&form("done=imported&imported=1200&invalid=call+us")).0;
         assert!(
             notice.contains("1,200 imported") && !notice.contains("call"),
             "{notice}"

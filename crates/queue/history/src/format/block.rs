@@ -1,14 +1,14 @@
-//! The compressed encoding of about a thousand events.
+//! The compressed encoding of a block of about a thousand mail events.
 //!
-//! Each row is predicted from earlier ones: its envelope from the last event of the same message,
-//! its detail from the last event of the same kind. A mask names the fields that differ. Numbers
-//! are stored as differences and texts once for each field. Similar values share a stream, and LZ4
-//! compresses each stream.
+//! Each event is predicted from earlier ones: its envelope from the last event of the same message,
+//! and its detail from the last event of the same kind. A bit mask lists the fields that differ.
+//! Numbers are stored as deltas, and each distinct text once per field. Similar values share a byte
+//! stream, and LZ4 compresses each stream.
 
 use std::collections::HashMap;
 
 use events::Kind;
-use events::varint::{Reader, put, put_bytes};
+use events::varint::{Reader, put_bytes, put_varint};
 use foldhash::fast::RandomState;
 
 use super::hex;
@@ -17,35 +17,39 @@ use super::row::{
 };
 use super::span::Span;
 
-/// Events after which a block ends with the current entry. A search decodes a whole block for each
-/// hit.
+/// Target number of events per block. A block is extended to the end of the current Raft log entry.
+/// A search decodes a whole block for each hit.
 const BLOCK_EVENTS: usize = 1024;
-/// LZ4 cannot expand its input by more than this factor; a larger length is damage.
+/// Maximum ratio of decompressed to compressed size for LZ4. A larger stored length indicates
+/// corruption.
 const EXPANSION_MAX: usize = 256;
-/// The fields that go through `hex`: the Message-ID and the reply.
-const WITH_DIGITS: [usize; 2] = [MESSAGE_ID, TEXTS - 1];
+/// Indexes of the text fields whose hex digits are packed separately (see the `hex` module): the
+/// Message-ID and the SMTP reply.
+const HEX_PACKED_FIELDS: [usize; 2] = [MESSAGE_ID, TEXTS - 1];
 
-// Streams. The first `TEXTS` hold the new texts of each field.
+// Indexes of a block's byte streams. The first `TEXTS` streams hold the distinct values of each
+// text field.
 const MASKS: usize = TEXTS;
 const VALUES: usize = TEXTS + 1;
 const MESSAGES: usize = TEXTS + 2;
 const DIGITS: usize = TEXTS + 3;
-const STREAMS: usize = DIGITS + WITH_DIGITS.len();
-/// Bits of a mask that hold the kind.
+const STREAMS: usize = DIGITS + HEX_PACKED_FIELDS.len();
+/// Number of low bits in an event's field mask that hold the event kind.
 const KIND_BITS: usize = 5;
-/// The bit of a mask that marks a message's first event in the block.
+/// The bit in an event's field mask that is set for a message's first event in the block.
 const NEW_MESSAGE: u32 = 1 << 31;
 
-/// Host names often contain the recipient's domain, so the two share a stream.
+/// Returns the index of the byte stream that stores a text field. Host names often contain the
+/// recipient's domain, so the two share a stream and compress better.
 fn text_stream(field: usize) -> usize {
     if field == HOST { DOMAIN } else { field }
 }
 
-fn bit(field: usize) -> u32 {
+fn field_mask_bit(field: usize) -> u32 {
     1 << (KIND_BITS + field)
 }
 
-/// The earlier rows used to predict a row's fields.
+/// The earlier events in a block from which an event's fields are predicted, for delta encoding.
 struct Predictor<'r, 'a> {
     previous: Option<&'r Row<'a>>,
     same_message: Option<&'r Row<'a>>,
@@ -56,15 +60,15 @@ impl<'a> Predictor<'_, 'a> {
     /// Predicts a numeric field, using only the fields of `row` that precede it.
     #[inline]
     fn number(&self, field: usize, row: &Row<'_>) -> u64 {
-        let of = |model: Option<&Row<'_>>| model.map(|model| model.numbers[field]);
+        let field_value = |model: Option<&Row<'_>>| model.map(|model| model.numbers[field]);
         match field {
-            INDEX => of(self.previous).unwrap_or(0).wrapping_add(1),
-            NUMBER => of(self.previous.filter(|model| model.index() == row.index()))
+            INDEX => field_value(self.previous).unwrap_or(0).wrapping_add(1),
+            NUMBER => field_value(self.previous.filter(|model| model.index() == row.index()))
                 .map_or(0, |number| number.wrapping_add(1)),
-            TIME => of(self.previous).unwrap_or(0),
-            ACCEPTED => of(self.same_message).unwrap_or(row.time_ms()),
-            ITEM => of(self.same_message).unwrap_or(0),
-            _ => of(self.same_kind).unwrap_or(0),
+            TIME => field_value(self.previous).unwrap_or(0),
+            ACCEPTED => field_value(self.same_message).unwrap_or(row.time_ms()),
+            ITEM => field_value(self.same_message).unwrap_or(0),
+            _ => field_value(self.same_kind).unwrap_or(0),
         }
     }
 
@@ -78,7 +82,8 @@ impl<'a> Predictor<'_, 'a> {
     }
 }
 
-/// Divides the entries `first..=last` into blocks. No entry is split.
+/// Divides the events of Raft log entries `first..=last` into blocks. The events of one entry stay
+/// in one block.
 pub fn split<'r, 'a>(
     mut first: u64,
     last: u64,
@@ -99,7 +104,7 @@ pub fn split<'r, 'a>(
     blocks
 }
 
-/// Appends a block.
+/// Encodes the events in `rows` as one compressed block and appends it to `out`.
 pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
     let mut streams: [Vec<u8>; STREAMS] =
         std::array::from_fn(|_| Vec::with_capacity(16 * rows.len()));
@@ -112,7 +117,7 @@ pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
         let mut mask = row.kind as u32;
         let earlier = messages.insert(row.message, at);
         match earlier {
-            Some(earlier) => put(&mut streams[VALUES], (at - earlier) as u64),
+            Some(earlier) => put_varint(&mut streams[VALUES], (at - earlier) as u64),
             None => {
                 mask |= NEW_MESSAGE;
                 streams[MESSAGES].extend_from_slice(&row.message);
@@ -126,8 +131,8 @@ pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
         for (field, number) in row.numbers.iter().enumerate() {
             let difference = number.wrapping_sub(models.number(field, row)) as i64;
             if difference != 0 {
-                mask |= bit(field);
-                put(
+                mask |= field_mask_bit(field);
+                put_varint(
                     &mut streams[VALUES],
                     ((difference << 1) ^ (difference >> 63)) as u64,
                 );
@@ -137,20 +142,20 @@ pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
             if text == models.text(field) {
                 continue;
             }
-            mask |= bit(NUMBERS + field);
+            mask |= field_mask_bit(NUMBERS + field);
             // An even value is twice the length of a new text; an odd one refers to a known text.
             let next = known.len();
             let position = *known.entry(text).or_insert(next);
             if position == next {
-                put(&mut streams[VALUES], 2 * text.len() as u64);
+                put_varint(&mut streams[VALUES], 2 * text.len() as u64);
                 streams[text_stream(field)].extend_from_slice(text);
             } else {
-                put(&mut streams[VALUES], 2 * position as u64 + 1);
+                put_varint(&mut streams[VALUES], 2 * position as u64 + 1);
             }
         }
         streams[MASKS].extend_from_slice(&mask.to_le_bytes());
     }
-    for (field, digits) in WITH_DIGITS.into_iter().zip(DIGITS..) {
+    for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(DIGITS..) {
         let text = std::mem::take(&mut streams[field]);
         let mut rest = Vec::with_capacity(text.len());
         hex::pack(&text, &mut rest, &mut streams[digits]);
@@ -158,12 +163,12 @@ pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
     }
     span.write(out);
     for stream in &streams {
-        put(out, stream.len() as u64);
+        put_varint(out, stream.len() as u64);
         put_bytes(out, &lz4_flex::block::compress(stream));
     }
 }
 
-/// A decompressed block, from which its rows borrow.
+/// A decompressed block of events. Decoded `Row`s borrow their text from it.
 pub struct Block {
     pub span: Span,
     streams: [Vec<u8>; STREAMS],
@@ -181,7 +186,7 @@ impl Block {
             }
             *stream = lz4_flex::block::decompress(compressed, length).ok()?;
         }
-        for (field, digits) in WITH_DIGITS.into_iter().zip(DIGITS..) {
+        for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(DIGITS..) {
             streams[field] = hex::unpack(&streams[field], &streams[digits])?;
         }
         Some(Self { span, streams })
@@ -213,7 +218,7 @@ impl Block {
                 ..Row::default()
             };
             for field in 0..NUMBERS {
-                let value = if mask & bit(field) == 0 {
+                let value = if mask & field_mask_bit(field) == 0 {
                     0
                 } else {
                     streams[VALUES].number()?
@@ -222,7 +227,7 @@ impl Block {
                 row.numbers[field] = models.number(field, &row).wrapping_add(difference);
             }
             for (field, (text, known)) in row.texts.iter_mut().zip(&mut known).enumerate() {
-                if mask & bit(NUMBERS + field) == 0 {
+                if mask & field_mask_bit(NUMBERS + field) == 0 {
                     *text = models.text(field);
                     continue;
                 }

@@ -8,9 +8,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::row::{CLASS, DOMAIN, LOCAL_PART, MESSAGE_ID, Row, SENDER, TENANT, split_address};
 
-/// Bits per distinct key. With `PROBES`, the false positive rate is about 1 in 700 blocks.
+/// Bloom filter bits per distinct key. With `PROBES` hash probes, the false positive rate is about
+/// 1 in 700 blocks.
 const KEY_BITS: usize = 14;
-/// Bits that a key sets.
+/// Number of Bloom filter bits set for each key.
 const PROBES: u64 = 7;
 /// Length in bytes of the string prefix that is hashed. Addresses and Message-IDs are rarely
 /// longer.
@@ -32,7 +33,7 @@ enum Field {
 
 /// Strips at least what `Filter::matches` ignores around a text: angle brackets and white space.
 fn trim(text: &[u8]) -> &[u8] {
-    let counts = |octet: &u8| *octet > b' ' && !matches!(octet, b'<' | b'>');
+    let counts = |byte: &u8| *byte > b' ' && !matches!(byte, b'<' | b'>');
     let text = &text[text.iter().position(counts).unwrap_or(text.len())..];
     &text[..text.iter().rposition(counts).map_or(0, |at| at + 1)]
 }
@@ -73,11 +74,12 @@ fn probes(key: u64, filter_len: usize) -> impl Iterator<Item = (usize, u8)> {
     })
 }
 
-/// The filter of a block.
+/// Builds the Bloom filter for a block's events.
 pub fn build(rows: &[Row<'_>]) -> Vec<u8> {
     use Field::*;
     let mut keys = HashSet::with_capacity_and_hasher(2 * rows.len(), RandomState::default());
-    // Most of an envelope repeats, and looking it up is cheaper than making its keys again.
+    // The same sender, tenant and class recur often, and checking this set is cheaper than hashing
+    // their keys again.
     let mut origins = HashSet::with_hasher(RandomState::default());
     for row in rows {
         keys.insert(Kind.key(row));
@@ -97,12 +99,13 @@ pub fn build(rows: &[Row<'_>]) -> Vec<u8> {
     filter
 }
 
-/// The keys of a `Filter`: a matching event has one key of each list. They only preselect; the
-/// filter decides.
+/// The Bloom filter keys derived from an event `Filter`, one list per field. A matching event has
+/// at least one key from every list. The keys only preselect candidates; `Filter::matches` makes
+/// the final decision.
 #[derive(Default)]
-pub struct Keys(Vec<(Field, Vec<u64>)>);
+pub struct BloomKeys(Vec<(Field, Vec<u64>)>);
 
-impl Keys {
+impl BloomKeys {
     pub fn from_filter(filter: &Filter) -> Self {
         let text_key = |field: Field, text: &str| {
             let mut row = Row::default();

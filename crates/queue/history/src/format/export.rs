@@ -1,34 +1,36 @@
-//! Format for filling another replica's history gap: one frame with the shard, the sender's
-//! retention floor and blocks.
+//! The format for sending stored events to a replica that lacks them: one checksummed frame with
+//! the shard number, the sender's retention boundary and the event blocks.
 
-use events::varint::{Reader, put};
+use events::varint::{Reader, put_varint};
 
 use super::block::Block;
 use super::frame::{self, Tag};
-use super::run::Run;
+use super::run::EventRun;
 
-/// Retention has removed the entries up to `index`, whose last event was at `until_ms`.
+/// The retention boundary of a shard's history: events of Raft log entries up to `index` have
+/// expired, and the last of them occurred at `until_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct Floor {
+pub struct RetentionFloor {
     pub index: u64,
     pub until_ms: u64,
 }
 
-/// A decoded export.
+/// Events received from another replica, decoded from its export.
 #[derive(Default)]
 pub struct Import {
-    pub floor: Floor,
-    /// In order, without overlap.
-    pub runs: Vec<Run>,
+    pub floor: RetentionFloor,
+    /// The events, in batches that cover ascending, non-overlapping ranges of Raft log entries.
+    pub runs: Vec<EventRun>,
 }
 
-/// Each of the `blocks` is preceded by its length.
-pub fn encode(shard: u32, floor: Floor, blocks: &[u8]) -> Vec<u8> {
+/// Encodes events for transfer to another replica. `blocks` holds encoded event blocks, each
+/// prefixed with its length.
+pub fn encode(shard: u32, floor: RetentionFloor, blocks: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     if floor.index > 0 || !blocks.is_empty() {
         frame::write(&mut out, Tag::Export, |out| {
             for number in [shard.into(), floor.index, floor.until_ms] {
-                put(out, number);
+                put_varint(out, number);
             }
             out.extend_from_slice(blocks);
         });
@@ -43,15 +45,17 @@ pub fn decode(shard: u32, bytes: &[u8]) -> Option<Import> {
     }
     let mut from = Reader(frame::read(bytes, Tag::Export)?);
     from.number_as().filter(|sent: &u32| *sent == shard)?;
-    import.floor = Floor {
+    import.floor = RetentionFloor {
         index: from.number()?,
         until_ms: from.number()?,
     };
     while !from.0.is_empty() {
         let block = Block::decode(from.bytes()?)?;
-        import
-            .runs
-            .push(Run::new(block.span.first, block.span.last, block.rows()?));
+        import.runs.push(EventRun::new(
+            block.span.first,
+            block.span.last,
+            block.rows()?,
+        ));
     }
     import
         .runs

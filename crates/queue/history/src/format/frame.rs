@@ -4,8 +4,8 @@
 use events::varint::Reader;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Lets a reader find the next frame after damage. It is not UTF-8, so no text of an event contains
-/// it.
+/// Magic bytes that start each frame, so that a reader can find the next frame after corruption.
+/// They are not valid UTF-8, so no event text contains them.
 const MARKER: [u8; 3] = [0xff, b'H', b'1'];
 const HEADER_BYTES: usize = 16;
 
@@ -20,7 +20,7 @@ pub enum Tag {
     Export = 6,
 }
 
-/// Appends a frame around what `payload` appends.
+/// Appends a checksummed frame to `out`. The `payload` closure writes the frame's contents.
 pub fn write(out: &mut Vec<u8>, tag: Tag, payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend(MARKER);

@@ -5,7 +5,7 @@
 //! The remaining text is more repetitive, which also helps LZ4. The markers never occur in UTF-8.
 
 const ALPHABETS: [(u8, &[u8; 16]); 2] = [(0xf8, b"0123456789abcdef"), (0xf9, b"0123456789ABCDEF")];
-/// Digits that one marker stands for.
+/// Number of hex digits that one marker byte replaces.
 const GROUP: usize = 4;
 
 /// Lookup table by byte: the digit value in the low four bits, and above them one bit per alphabet
@@ -21,7 +21,8 @@ const DIGITS: [u8; 256] = {
     table
 };
 
-/// Appends the UTF-8 `text` to the two streams.
+/// Splits UTF-8 `text` in two: groups of hex digits are packed into `digits`, and the remaining
+/// text, with a marker for each group, is appended to `rest`.
 pub fn pack(mut text: &[u8], rest: &mut Vec<u8>, digits: &mut Vec<u8>) {
     while let Some(group) = text.first_chunk::<GROUP>() {
         let [a, b, c, d] = group.map(|byte| DIGITS[usize::from(byte)]);
@@ -42,7 +43,8 @@ pub fn pack(mut text: &[u8], rest: &mut Vec<u8>, digits: &mut Vec<u8>) {
     rest.extend_from_slice(text);
 }
 
-/// Restores the text.
+/// Reverses `pack`, restoring the text from `rest` and the packed hex `digits`. Returns `None` if
+/// `digits` is too short.
 pub fn unpack(rest: &[u8], mut digits: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(rest.len() + 2 * digits.len());
     for byte in rest {

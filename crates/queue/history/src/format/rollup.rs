@@ -1,13 +1,13 @@
-//! Exact counts by domain, tenant, class and hour.
+//! Rollups: exact event counts by domain, tenant, class and hour.
 //!
-//! A rollup is a list of labels, followed by each domain with its cells. A cell is a label's
-//! position, a counter and a count.
+//! An encoded rollup is a list of labels (tenant, class, hour), followed by each domain with its
+//! cells. A cell holds a label's index, a counter ID and a count.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 use events::Counter;
-use events::varint::{Reader, put, put_bytes};
+use events::varint::{Reader, put_bytes, put_varint};
 use foldhash::fast::RandomState;
 
 use super::row::{CLASS, DOMAIN, Row, TENANT};
@@ -15,7 +15,8 @@ use super::row::{CLASS, DOMAIN, Row, TENANT};
 pub const HOUR_MS: u64 = 3_600_000;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// What events are grouped by besides the domain.
+/// The tenant, class and hour by which event counts are grouped, in addition to the recipient
+/// domain.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Label<'a> {
     pub tenant: &'a [u8],
@@ -24,7 +25,7 @@ pub struct Label<'a> {
     pub hour: u64,
 }
 
-/// An encoded rollup.
+/// A view of an encoded rollup: event counts by domain, tenant, class and hour.
 pub struct Rollup<'a> {
     pub labels: Vec<Label<'a>>,
     domains: Reader<'a>,
@@ -46,7 +47,8 @@ impl<'a> Rollup<'a> {
         })
     }
 
-    /// Calls `visit` with each domain and its cells.
+    /// Calls `visit` with each recipient domain and its event counts. Returns `None` if the data is
+    /// corrupt or `visit` returns `None`.
     pub fn domains(&self, mut visit: impl FnMut(&'a [u8], Cells<'a>) -> Option<()>) -> Option<()> {
         let mut from = self.domains;
         while !from.0.is_empty() {
@@ -56,13 +58,16 @@ impl<'a> Rollup<'a> {
     }
 }
 
-/// The cells of one domain.
+/// The encoded event counts of one domain. Each cell holds a label index, a counter ID and a count.
 pub struct Cells<'a>(Reader<'a>);
 
 impl Cells<'_> {
-    /// Calls `visit` with each cell.
+    /// Calls `visit` with the label index, counter ID and count of each cell.
     #[inline]
-    pub fn each(mut self, mut visit: impl FnMut(usize, Counter, u64) -> Option<()>) -> Option<()> {
+    pub fn for_each_cell(
+        mut self,
+        mut visit: impl FnMut(usize, Counter, u64) -> Option<()>,
+    ) -> Option<()> {
         while !self.0.0.is_empty() {
             visit(
                 self.0.number_as()?,
@@ -74,7 +79,8 @@ impl Cells<'_> {
     }
 }
 
-/// Sums up events, or other rollups.
+/// Builds a rollup (event counts by domain, tenant, class and hour) from events or from other
+/// rollups.
 #[derive(Default)]
 pub struct Builder<'a> {
     labels: HashMap<Label<'a>, u32, RandomState>,
@@ -84,14 +90,14 @@ pub struct Builder<'a> {
     cells: Vec<(u64, u64)>,
 }
 
-/// The position of `key` among the keys in their order of arrival.
+/// Returns the index of `key` in insertion order, adding it to `known` if it is new.
 pub fn intern<K: Eq + std::hash::Hash>(known: &mut HashMap<K, u32, RandomState>, key: K) -> u32 {
     let next = known.len() as u32;
     *known.entry(key).or_insert(next)
 }
 
-/// The keys that were interned, by position.
-pub fn in_order<K>(known: HashMap<K, u32, RandomState>) -> Vec<K> {
+/// Returns the interned keys, ordered by their index.
+pub fn keys_by_index<K>(known: HashMap<K, u32, RandomState>) -> Vec<K> {
     let mut keys: Vec<Option<K>> = known.iter().map(|_| None).collect();
     known
         .into_iter()
@@ -129,7 +135,7 @@ impl<'a> Builder<'a> {
             .collect();
         rollup.domains(|domain, cells| {
             let domain = intern(&mut self.domains, domain.into());
-            cells.each(|label, counter, count| {
+            cells.for_each_cell(|label, counter, count| {
                 self.add(domain, *labels.get(label)?, counter, count);
                 Some(())
             })
@@ -145,20 +151,20 @@ impl<'a> Builder<'a> {
 
     pub fn encode(mut self) -> Vec<u8> {
         let (mut out, mut encoded) = (Vec::new(), Vec::new());
-        put(&mut out, self.labels.len() as u64);
-        for label in in_order(self.labels) {
+        put_varint(&mut out, self.labels.len() as u64);
+        for label in keys_by_index(self.labels) {
             put_bytes(&mut out, label.tenant);
             put_bytes(&mut out, label.class);
-            put(&mut out, label.hour);
+            put_varint(&mut out, label.hour);
         }
-        let domains = in_order(self.domains);
+        let domains = keys_by_index(self.domains);
         self.cells.sort_unstable_by_key(|(key, _)| *key);
         for cells in self.cells.chunk_by(|a, b| a.0 >> 40 == b.0 >> 40) {
             encoded.clear();
             for equal in cells.chunk_by(|a, b| a.0 == b.0) {
-                put(&mut encoded, (equal[0].0 >> 16) & 0xff_ffff);
-                put(&mut encoded, equal[0].0 & 0xffff);
-                put(&mut encoded, equal.iter().map(|(_, count)| count).sum());
+                put_varint(&mut encoded, (equal[0].0 >> 16) & 0xff_ffff);
+                put_varint(&mut encoded, equal[0].0 & 0xffff);
+                put_varint(&mut encoded, equal.iter().map(|(_, count)| count).sum());
             }
             put_bytes(&mut out, &domains[(cells[0].0 >> 40) as usize]);
             put_bytes(&mut out, &encoded);

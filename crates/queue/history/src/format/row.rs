@@ -12,25 +12,27 @@ pub const NUMBER: usize = 1;
 pub const TIME: usize = 2;
 pub const ACCEPTED: usize = 3;
 pub const ITEM: usize = 4;
-/// The variant of the detail, and its booleans.
+/// Index of the numeric field that holds the event's `Detail` variant and its boolean flags.
 const FLAGS: usize = 5;
 const REASON: usize = 6;
 pub const NUMBERS: usize = 11;
 
 // Indexes into `Row::texts`. They are part of the on-disk format.
 pub const LOCAL_PART: usize = 0;
-/// The rest of the recipient, with its `@`.
+/// Index of the text field that holds the recipient's domain, including the leading `@`.
 pub const DOMAIN: usize = 1;
 pub const SENDER: usize = 2;
 pub const MESSAGE_ID: usize = 3;
 pub const TENANT: usize = 4;
 pub const CLASS: usize = 5;
 pub const NODE: usize = 6;
-/// The first text of the detail: the host, in an attempt.
+/// Index of the first text field of the event's detail. For a delivery attempt it holds the host
+/// name.
 pub const HOST: usize = 7;
 pub const TEXTS: usize = 12;
 
-// The contents of `FLAGS`.
+// Values and bits of the `FLAGS` field. The low three bits hold the `Detail` variant; the others
+// are booleans.
 const ACCEPTANCE: u64 = 1;
 const ATTEMPT: u64 = 2;
 const ACTION: u64 = 3;
@@ -41,7 +43,8 @@ const AMBIGUOUS: u64 = 16;
 const CORRECTS: u64 = 32;
 const IS_REPORT: u64 = 64;
 
-/// One event other than a gap.
+/// One mail event in flat form, as arrays of numbers and borrowed texts. Gap markers are never
+/// stored in this form.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Row<'a> {
     pub kind: Kind,
@@ -55,8 +58,8 @@ pub fn split_address(address: &[u8]) -> (&[u8], &[u8]) {
     address.split_at(memchr::memrchr(b'@', address).unwrap_or(address.len()))
 }
 
-/// The rows of the entries `first..=last`.
-pub fn between<'r, 'a>(rows: &'r [Row<'a>], first: u64, last: u64) -> &'r [Row<'a>] {
+/// Returns the events whose Raft log index is in `first..=last`. `rows` must be sorted by index.
+pub fn rows_in_range<'r, 'a>(rows: &'r [Row<'a>], first: u64, last: u64) -> &'r [Row<'a>] {
     let rows = &rows[rows.partition_point(|row| row.index() < first)..];
     &rows[..rows.partition_point(|row| row.index() <= last)]
 }
@@ -72,7 +75,7 @@ fn flatten(detail: &Detail) -> ([u64; NUMBERS - FLAGS], [&str; TEXTS - HOST]) {
             principal,
             listener,
             tls,
-            is_report,
+            is_dsn: is_report,
         }) => (
             [ACCEPTANCE | flag(*is_report, IS_REPORT), 0, *size, 0, 0, 0],
             [listener, client_address, tls, principal, ""],
@@ -80,7 +83,7 @@ fn flatten(detail: &Detail) -> ([u64; NUMBERS - FLAGS], [&str; TEXTS - HOST]) {
         Detail::Attempt(it) => {
             let flags = flag(it.smart_host, SMART_HOST)
                 | flag(it.ambiguous, AMBIGUOUS)
-                | flag(it.corrects, CORRECTS);
+                | flag(it.supersedes_failure, CORRECTS);
             (
                 [
                     ATTEMPT | flags,
@@ -88,7 +91,7 @@ fn flatten(detail: &Detail) -> ([u64; NUMBERS - FLAGS], [&str; TEXTS - HOST]) {
                     it.duration_ms.into(),
                     it.number.into(),
                     it.code.into(),
-                    it.retry_ms,
+                    it.retry_at_ms,
                 ],
                 [&it.host, &it.address, &it.tls, &it.enhanced, &it.text],
             )
@@ -173,7 +176,7 @@ impl<'a> Row<'a> {
                 principal: status,
                 listener: name,
                 tls,
-                is_report: flags & IS_REPORT != 0,
+                is_dsn: flags & IS_REPORT != 0,
             }),
             ATTEMPT => Detail::Attempt(Attempt {
                 number: number as u32,
@@ -186,9 +189,9 @@ impl<'a> Row<'a> {
                 reason: self.reason(),
                 smart_host: flags & SMART_HOST != 0,
                 duration_ms: amount as u32,
-                retry_ms,
+                retry_at_ms: retry_ms,
                 ambiguous: flags & AMBIGUOUS != 0,
-                corrects: self.corrects(),
+                supersedes_failure: self.corrects(),
             }),
             ACTION => Detail::Action {
                 actor: name,

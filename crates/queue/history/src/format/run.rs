@@ -1,25 +1,25 @@
-//! The uncompressed encoding of the buffer, the tails and the journal. Runs are joined by
-//! concatenation.
+//! The uncompressed event encoding, used in the write buffer, in each shard's in-memory recent
+//! events and in the journal. Runs of events are joined by concatenation.
 
 use events::Kind;
-use events::varint::{Reader, put, put_bytes};
+use events::varint::{Reader, put_bytes, put_varint};
 
 use super::frame::{self, Tag};
-use super::row::{Row, between};
+use super::row::{Row, rows_in_range};
 use super::span::Span;
 
-/// Size in bytes up to which runs are joined. A reader at the end of a shard decodes one run, and
-/// journal corruption loses one.
+/// Size in bytes up to which adjacent runs of events are joined. A reader at the end of a shard
+/// decodes one whole run, and journal corruption loses one.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
-/// All events of consecutive entries.
+/// All events of a consecutive range of Raft log entries, encoded without compression.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct EventRun {
     pub span: Span,
     bytes: Vec<u8>,
 }
 
-impl Run {
+impl EventRun {
     pub fn new<'a>(first: u64, last: u64, rows: impl IntoIterator<Item = Row<'a>>) -> Self {
         let mut run = Self {
             span: Span::from_rows(first, last, &[]),
@@ -38,23 +38,24 @@ impl Run {
         self.span.first > self.span.last
     }
 
-    /// Adds the entries up to `last`.
+    /// Appends events and extends the run's range to Raft log index `last`.
     pub fn extend<'a>(&mut self, last: u64, rows: impl IntoIterator<Item = Row<'a>>) {
         self.span.last = last;
         for row in rows {
-            self.span.count(row.time_ms());
-            put(&mut self.bytes, row.kind as u64);
+            self.span.add_event(row.time_ms());
+            put_varint(&mut self.bytes, row.kind as u64);
             self.bytes.extend_from_slice(&row.message);
             row.numbers
                 .iter()
-                .for_each(|number| put(&mut self.bytes, *number));
+                .for_each(|number| put_varint(&mut self.bytes, *number));
             row.texts
                 .iter()
                 .for_each(|text| put_bytes(&mut self.bytes, text));
         }
     }
 
-    /// Whether entries from `first` on should be added to this run.
+    /// Returns whether events starting at Raft log index `first` directly follow this run and the
+    /// run is still below its size limit.
     pub fn can_append(&self, first: u64) -> bool {
         self.span.last + 1 == first && self.bytes.len() < JOINED_BYTES_MAX
     }
@@ -70,7 +71,11 @@ impl Run {
 
     pub fn slice(&self, first: u64, last: u64) -> Self {
         let rows: Vec<_> = self.rows().collect();
-        Self::new(first, last, between(&rows, first, last).iter().copied())
+        Self::new(
+            first,
+            last,
+            rows_in_range(&rows, first, last).iter().copied(),
+        )
     }
 
     /// Returns the run's memory usage in bytes.
@@ -99,13 +104,13 @@ impl Run {
     /// Appends the run to `out` as a journal record.
     pub fn write(&self, shard: u32, out: &mut Vec<u8>) {
         frame::write(out, Tag::Run, |out| {
-            put(out, shard.into());
+            put_varint(out, shard.into());
             self.span.write(out);
             out.extend_from_slice(&self.bytes);
         });
     }
 
-    /// The intact records of a journal, with their shards.
+    /// Returns the intact event runs in a journal file, each with its shard number.
     pub fn scan(journal: &[u8]) -> impl Iterator<Item = (u32, Self)> {
         frame::scan(journal, Tag::Run).filter_map(|payload| {
             let mut from = Reader(payload);

@@ -1,5 +1,6 @@
-//! A segment file: frames with the blocks, their filters, the rollup and the directory, then the
-//! directory's offset.
+//! A segment file, which stores a shard's events immutably. It holds checksummed frames with the
+//! event blocks, their Bloom filters, the aggregated counts (rollup) and a directory, followed by
+//! the directory's offset.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use events::varint::{Reader, put, put_bytes};
+use events::varint::{Reader, put_bytes, put_varint};
 
 use super::frame::{self, Tag};
 use super::row::Row;
@@ -18,7 +19,8 @@ use super::{block, bloom, rollup};
 /// The error number of an unreadable sector.
 const EIO: i32 = 5;
 
-/// A segment on disk. Its file name holds its span.
+/// An immutable file of one shard's events. The file name encodes the range of Raft log entries it
+/// covers.
 #[derive(Debug)]
 pub struct Segment {
     pub shard: u32,
@@ -48,30 +50,30 @@ impl Segment {
 impl Drop for Segment {
     fn drop(&mut self) {
         if *self.retired.get_mut() {
-            // The next start finds a file that is left over.
+            // Ignore errors: a leftover file is found at the next startup.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
 /// The error for a file that cannot be decoded.
-pub fn damaged() -> io::Error {
+pub fn corruption_error() -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
 
 /// Returns whether the error means a corrupt or missing file, rather than a transient problem such
 /// as running out of file descriptors.
-pub fn is_damage(error: &io::Error) -> bool {
+pub fn is_corruption(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
         || error.raw_os_error() == Some(EIO)
 }
 
-/// Collects the contents of a segment in memory. What is added must be consecutive.
+/// Builds a segment file in memory. Events must be added in consecutive ranges of Raft log entries.
 #[derive(Default)]
 pub struct Builder {
     bytes: Vec<u8>,
-    /// Each block, and the offset of its end.
+    /// The log range of each event block, and the byte offset at which the block ends.
     blocks: Vec<(Span, usize)>,
     filters: Vec<u8>,
     rollups: Vec<Vec<u8>>,
@@ -114,7 +116,8 @@ impl Builder {
         self.blocks.iter().map(|(span, _)| *span).reduce(Span::join)
     }
 
-    /// The span and the contents of the file. `None` if nothing was added.
+    /// Returns the log range covered and the bytes of the segment file, or `None` if nothing was
+    /// added.
     pub fn finish(mut self) -> Option<(Span, Vec<u8>)> {
         let span = self.span()?;
         let rollup = if self.rollups.len() == 1 {
@@ -132,11 +135,11 @@ impl Builder {
         frame::write(&mut out, Tag::Rollup, |out| out.extend(rollup));
         let directory_at = out.len() as u64;
         frame::write(&mut out, Tag::Directory, |out| {
-            put(out, rollup_at);
-            put(out, self.blocks.len() as u64);
+            put_varint(out, rollup_at);
+            put_varint(out, self.blocks.len() as u64);
             for (span, end) in &self.blocks {
                 span.write(out);
-                put(out, *end as u64);
+                put_varint(out, *end as u64);
             }
         });
         out.extend(directory_at.to_le_bytes());
@@ -195,12 +198,12 @@ impl SegmentFile {
         decode: impl FnOnce(&[u8]) -> Option<T>,
     ) -> io::Result<T> {
         if range.is_empty() || range.end > self.size_bytes {
-            return Err(damaged());
+            return Err(corruption_error());
         }
         let mut bytes = vec![0; (range.end - range.start) as usize];
         self.file.read_exact_at(&mut bytes, range.start)?;
         frame::read(&bytes, tag)
             .and_then(decode)
-            .ok_or_else(damaged)
+            .ok_or_else(corruption_error)
     }
 }

@@ -2,11 +2,12 @@
 
 use std::ops::RangeInclusive;
 
-use events::varint::{Reader, put};
+use events::varint::{Reader, put_varint};
 
 use super::row::Row;
 
-/// The entries `first..=last`. With `first == last + 1` it only marks a position in the log.
+/// The Raft log entries `first..=last`, with the count and time range of their events. With `first
+/// == last + 1` the span is empty and only marks a position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     pub first: u64,
@@ -27,11 +28,11 @@ impl Span {
             since_ms: u64::MAX,
             until_ms: 0,
         };
-        rows.iter().for_each(|row| span.count(row.time_ms()));
+        rows.iter().for_each(|row| span.add_event(row.time_ms()));
         span
     }
 
-    pub fn count(&mut self, time_ms: u64) {
+    pub fn add_event(&mut self, time_ms: u64) {
         self.events += 1;
         self.since_ms = self.since_ms.min(time_ms);
         self.until_ms = self.until_ms.max(time_ms);
@@ -41,7 +42,7 @@ impl Span {
         self.last + 1 == next.first
     }
 
-    /// This span, extended by the one that follows it.
+    /// Returns this span extended by `next`, which must directly follow it.
     pub fn join(self, next: Self) -> Self {
         Self {
             first: self.first,
@@ -52,7 +53,8 @@ impl Span {
         }
     }
 
-    /// The first and the last entry that it shares with `entries`.
+    /// Returns the first and last log index of this span's intersection with `entries`, or `None`
+    /// if they are disjoint.
     pub fn overlap(&self, entries: &RangeInclusive<u64>) -> Option<(u64, u64)> {
         let (first, last) = (
             self.first.max(*entries.start()),
@@ -91,7 +93,7 @@ impl Span {
     pub fn write(&self, out: &mut Vec<u8>) {
         self.numbers()
             .into_iter()
-            .for_each(|number| put(out, number));
+            .for_each(|number| put_varint(out, number));
     }
 
     pub fn read(from: &mut Reader<'_>) -> Option<Self> {

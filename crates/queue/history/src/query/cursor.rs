@@ -1,4 +1,4 @@
-//! Reading one shard in the order of its log.
+//! Reads one shard's events in Raft log order, for cursors and for export to other replicas.
 
 use std::ops::RangeInclusive;
 
@@ -6,16 +6,16 @@ use events::varint::put_bytes;
 use events::{Event, EventId, Filter};
 
 use super::source::{QueryError, sources};
-use crate::format::bloom::Keys;
-use crate::format::export::{self, Floor};
+use crate::format::bloom::BloomKeys;
+use crate::format::export::{self, RetentionFloor};
 use crate::format::rollup::DAY_MS;
 use crate::format::span::Span;
 use crate::format::{block, row};
-use crate::shard::{Gap, Shard};
+use crate::shard::{Gap, ShardHistory};
 use crate::types::{Export, Page};
 
-/// Events that one read decodes before it returns what it has, which keeps it to about a tenth of a
-/// second.
+/// Maximum events that one read decodes before it returns a partial result. This limits a read to
+/// about a tenth of a second.
 const READ_EVENTS_MAX: u64 = 256 << 10;
 /// Size in bytes after which an export ends with the current block. Well below the gRPC message
 /// limit.
@@ -23,12 +23,12 @@ const EXPORT_BYTES: usize = 1 << 20;
 /// Event count after which an export ends, since the importer holds events uncompressed.
 const EXPORT_EVENTS: usize = 16 << 10;
 
-fn missing(shard: &Shard) -> impl Iterator<Item = Gap> {
+fn missing_ranges(shard: &ShardHistory) -> impl Iterator<Item = Gap> {
     shard.expired().into_iter().chain(shard.gaps())
 }
 
 pub fn read(
-    shard: &Shard,
+    shard: &ShardHistory,
     after: EventId,
     filter: &Filter,
     limit: usize,
@@ -37,7 +37,8 @@ pub fn read(
     let unread = after
         .index
         .saturating_add((after.number == u32::MAX).into());
-    for mut gap in missing(shard).filter(|gap| gap.last >= unread && shard.after(gap.last) <= next)
+    for mut gap in missing_ranges(shard)
+        .filter(|gap| gap.last >= unread && shard.cursor_after(gap.last) <= next)
     {
         gap.first = gap.first.max(unread);
         events.extend(Some(gap.event(shard)).filter(|event| filter.matches(event)));
@@ -50,20 +51,22 @@ pub fn read(
     Ok(Page {
         events,
         next,
-        at_end: next >= shard.after(shard.last),
+        at_end: next >= shard.cursor_after(shard.last),
     })
 }
 
-/// Up to `limit` stored events, and the position up to which they are all that match.
+/// Returns up to `limit` stored events after `after` that match `filter`, and the cursor up to
+/// which the result is complete.
 fn scan(
-    shard: &Shard,
+    shard: &ShardHistory,
     after: EventId,
     filter: &Filter,
     limit: usize,
 ) -> Result<(Vec<Event>, EventId), QueryError> {
-    let keys = Keys::from_filter(filter);
+    let keys = BloomKeys::from_filter(filter);
     let wanted = |span: &Span| {
-        shard.after(span.last) > after && span.overlaps_time(filter.since_ms, filter.until_ms)
+        shard.cursor_after(span.last) > after
+            && span.overlaps_time(filter.since_ms, filter.until_ms)
     };
     let (mut events, mut decoded) = (Vec::new(), 0);
     for (_, source) in sources(shard).filter(|(span, _)| wanted(span)) {
@@ -73,7 +76,7 @@ fn scan(
             .filter(|(span, _)| wanted(span))
         {
             if events.len() == limit || decoded >= READ_EVENTS_MAX {
-                return Ok((events, after.max(shard.after(span.first - 1))));
+                return Ok((events, after.max(shard.cursor_after(span.first - 1))));
             }
             decoded += span.events;
             let left_over = place.with_rows(|rows| {
@@ -87,49 +90,52 @@ fn scan(
                 found.next()
             })?;
             if let Some(event) = left_over {
-                return Ok((events, before(shard, event.id)));
+                return Ok((events, cursor_before(shard, event.id)));
             }
         }
     }
-    Ok((events, after.max(shard.after(shard.last))))
+    Ok((events, after.max(shard.cursor_after(shard.last))))
 }
 
-fn before(shard: &Shard, id: EventId) -> EventId {
+fn cursor_before(shard: &ShardHistory, id: EventId) -> EventId {
     match id.number.checked_sub(1) {
         Some(number) => EventId { number, ..id },
-        None => shard.after(id.index - 1),
+        None => shard.cursor_after(id.index - 1),
     }
 }
 
-pub fn seek(shard: &Shard, time_ms: u64) -> Result<EventId, QueryError> {
+pub fn seek(shard: &ShardHistory, time_ms: u64) -> Result<EventId, QueryError> {
     let filter = Filter {
         since_ms: time_ms,
         ..Filter::default()
     };
-    let (events, end) = scan(shard, shard.after(0), &filter, 1)?;
-    let stored = events.first().map_or(end, |event| before(shard, event.id));
-    let gap = missing(shard).find(|gap| gap.until_ms >= time_ms);
-    Ok(gap.map_or(stored, |gap| stored.min(shard.after(gap.first - 1))))
+    let (events, end) = scan(shard, shard.cursor_after(0), &filter, 1)?;
+    let stored = events
+        .first()
+        .map_or(end, |event| cursor_before(shard, event.id));
+    let gap = missing_ranges(shard).find(|gap| gap.until_ms >= time_ms);
+    Ok(gap.map_or(stored, |gap| stored.min(shard.cursor_after(gap.first - 1))))
 }
 
-pub fn export(shard: &Shard, entries: &RangeInclusive<u64>) -> Result<Export, QueryError> {
+pub fn export(shard: &ShardHistory, entries: &RangeInclusive<u64>) -> Result<Export, QueryError> {
     let (mut blocks, mut events, mut next_index) = (Vec::new(), 0, None);
     let mut since_ms = u64::MAX;
     'sources: for (_, source) in sources(shard).filter(|(span, _)| span.overlap(entries).is_some())
     {
-        for (span, place) in source.blocks(&Keys::default())? {
+        for (span, place) in source.blocks(&BloomKeys::default())? {
             let Some((first, last)) = span.overlap(entries) else {
                 continue;
             };
             since_ms = since_ms.min(span.since_ms);
-            // The importer writes one segment, which expires as a whole.
+            // Limit an export to one day of events, because the importing replica writes it as one
+            // segment file, which expires as a whole.
             let too_long = events > 0 && span.until_ms.saturating_sub(since_ms) > DAY_MS;
             if too_long || blocks.len() >= EXPORT_BYTES || events >= EXPORT_EVENTS {
                 next_index = Some(first);
                 break 'sources;
             }
             place.with_rows(|rows| {
-                let (rows, mut encoded) = (row::between(rows, first, last), Vec::new());
+                let (rows, mut encoded) = (row::rows_in_range(rows, first, last), Vec::new());
                 block::encode(&Span::from_rows(first, last, rows), rows, &mut encoded);
                 put_bytes(&mut blocks, &encoded);
                 events += rows.len();
@@ -139,7 +145,7 @@ pub fn export(shard: &Shard, entries: &RangeInclusive<u64>) -> Result<Export, Qu
     let floor = if *entries.start() <= shard.floor.index {
         shard.floor
     } else {
-        Floor::default()
+        RetentionFloor::default()
     };
     Ok(Export {
         bytes: export::encode(shard.number, floor, &blocks),

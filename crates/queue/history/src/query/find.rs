@@ -1,4 +1,4 @@
-//! The search for the newest events that match.
+//! Searches the history for the newest events that match a filter.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,18 +7,18 @@ use std::sync::Arc;
 use events::{Event, EventId, Filter};
 
 use super::source::{QueryError, sources};
-use crate::format::bloom::Keys;
+use crate::format::bloom::BloomKeys;
 use crate::format::span::Span;
-use crate::shard::Shard;
+use crate::shard::ShardHistory;
 
-/// The newest matches so far.
-struct Newest<'a> {
+/// Collects the newest `limit` events that match `filter` during a search.
+struct NewestMatches<'a> {
     events: BTreeMap<(u64, EventId), Event>,
     filter: &'a Filter,
     limit: usize,
 }
 
-impl Newest<'_> {
+impl NewestMatches<'_> {
     /// Returns the time before which events can no longer enter the result.
     fn since_ms(&self) -> u64 {
         let oldest = self
@@ -43,12 +43,12 @@ impl Newest<'_> {
 }
 
 pub fn find(
-    shards: &[Arc<Shard>],
+    shards: &[Arc<ShardHistory>],
     filter: &Filter,
     limit: usize,
 ) -> Result<Vec<Event>, QueryError> {
-    let keys = Keys::from_filter(filter);
-    let mut newest = Newest {
+    let keys = BloomKeys::from_filter(filter);
+    let mut newest = NewestMatches {
         events: BTreeMap::new(),
         filter,
         limit,

@@ -60,7 +60,8 @@ impl Matrix {
     }
 
     pub fn total(&self) -> Counts {
-        // A report has far fewer than 2^24 rows.
+        // The `u32` sums cannot overflow: each counter is below 256, and a report has far fewer
+        // than 2^24 rows.
         let mut sums = [0u32; Counter::COUNT];
         for row in &self.small {
             sums.iter_mut()

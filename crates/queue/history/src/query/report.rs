@@ -1,4 +1,5 @@
-//! Reports, summed up from the rollups of segments and from the tails.
+//! Computes aggregate reports from the precomputed counts (rollups) in segment files and from the
+//! recent events still in memory.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -12,14 +13,15 @@ use util::clock::unix_ms;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::matrix::Matrix;
-use super::source::{QueryError, failure};
+use super::source::{QueryError, segment_error_mapper};
 use crate::format::frame::Tag;
-use crate::format::rollup::{self, HOUR_MS, Label, Rollup, in_order, intern};
-use crate::format::segment::{SegmentFile, damaged};
-use crate::shard::Shard;
+use crate::format::rollup::{self, HOUR_MS, Label, Rollup, intern, keys_by_index};
+use crate::format::segment::{SegmentFile, corruption_error};
+use crate::shard::ShardHistory;
 use crate::types::{Error, REPORT_ROWS_MAX};
 
-/// Tenant, class and hour of a row, as far as the report is grouped by them.
+/// The tenant, class and hour that identify a report row. Dimensions that the report is not grouped
+/// by are empty or 0.
 type Group = (Vec<u8>, Vec<u8>, u64);
 
 struct ReportAggregator<'a> {
@@ -44,10 +46,14 @@ fn format_hour(hour: u64, format: &str) -> String {
 }
 
 impl ReportAggregator<'_> {
-    /// `None` if the report leaves this label out.
+    /// Returns the index of the report group for this tenant, class and hour, or `None` if the
+    /// query filters it out.
     fn group(&mut self, label: &Label<'_>) -> Option<u32> {
         let ReportQuery {
-            by, tenant, class, ..
+            group_by: by,
+            tenant,
+            class,
+            ..
         } = self.query;
         // The tenant is compared exactly, because access depends on it.
         let wanted = tenant
@@ -78,7 +84,7 @@ impl ReportAggregator<'_> {
         })
     }
 
-    /// `None` if the rollup is damaged.
+    /// Adds the counts of an encoded rollup to the report. Returns `None` if the rollup is corrupt.
     fn add(&mut self, bytes: &[u8]) -> Option<()> {
         let rollup = Rollup::decode(bytes)?;
         let groups: Vec<_> = rollup
@@ -86,7 +92,7 @@ impl ReportAggregator<'_> {
             .iter()
             .map(|label| self.group(label))
             .collect();
-        let by_domain = self.query.by.contains(&Dimension::Domain);
+        let by_domain = self.query.group_by.contains(&Dimension::Domain);
         let wanted = self
             .query
             .domain
@@ -107,7 +113,7 @@ impl ReportAggregator<'_> {
                 Default::default()
             };
             let mut current = None;
-            cells.each(|label, counter, count| {
+            cells.for_each_cell(|label, counter, count| {
                 if let Some(group) = *groups.get(label)? {
                     if current.replace(group) != Some(group) {
                         rows.push(((group, hash), domain));
@@ -128,7 +134,7 @@ impl ReportAggregator<'_> {
         Some(())
     }
 
-    /// The position of a row, which is added if it is new.
+    /// Returns the index of the report row for `key`, adding the row if it is new.
     #[inline]
     fn position(&mut self, key: (u32, [u8; 16]), domain: &[u8]) -> usize {
         let at = intern(&mut self.positions, key) as usize;
@@ -139,15 +145,20 @@ impl ReportAggregator<'_> {
         at
     }
 
-    fn add_shard(&mut self, shard: &Shard, since_ms: u64, until_ms: u64) -> Result<(), QueryError> {
+    fn add_shard(
+        &mut self,
+        shard: &ShardHistory,
+        since_ms: u64,
+        until_ms: u64,
+    ) -> Result<(), QueryError> {
         for segment in shard
             .segments
             .iter()
             .filter(|segment| segment.span.overlaps_time(since_ms, until_ms))
         {
-            let file = SegmentFile::open(segment).map_err(failure(segment))?;
+            let file = SegmentFile::open(segment).map_err(segment_error_mapper(segment))?;
             file.read(&file.rollup, Tag::Rollup, |bytes| self.add(bytes))
-                .map_err(failure(segment))?;
+                .map_err(segment_error_mapper(segment))?;
             self.check_size()?;
         }
         let mut tail = rollup::Builder::default();
@@ -157,16 +168,16 @@ impl ReportAggregator<'_> {
             .flat_map(|run| run.rows())
             .for_each(|row| tail.add_row(&row));
         self.add(&tail.encode())
-            .ok_or_else(|| QueryError::Other(damaged().into()))?;
+            .ok_or_else(|| QueryError::Other(corruption_error().into()))?;
         self.check_size()
     }
 
     fn merge(&mut self, other: Self) {
-        let groups: Vec<u32> = in_order(other.groups)
+        let groups: Vec<u32> = keys_by_index(other.groups)
             .into_iter()
             .map(|group| intern(&mut self.groups, group))
             .collect();
-        for (row, (group, hash)) in in_order(other.positions).into_iter().enumerate() {
+        for (row, (group, hash)) in keys_by_index(other.positions).into_iter().enumerate() {
             let at = self.position((groups[group as usize], hash), &other.keys[row].1);
             self.counts.merge_row(at, &other.counts, row);
         }
@@ -181,7 +192,7 @@ impl ReportAggregator<'_> {
 
     fn finish(self, table: &mut Table) {
         let top = self.query.top;
-        // Only rows that can be among the top get a key.
+        // Build the key strings only for rows that can be among the `top` largest.
         let mut sizes: Vec<_> = (0..self.keys.len())
             .map(|row| Reverse(self.counts.accepted(row)))
             .collect();
@@ -190,14 +201,14 @@ impl ReportAggregator<'_> {
         } else {
             0
         };
-        let groups = in_order(self.groups);
+        let groups = keys_by_index(self.groups);
         table.total = self.counts.total();
         for (row, (group, domain)) in self.keys.into_iter().enumerate() {
             if self.counts.accepted(row) < least {
                 continue;
             }
             let (tenant, class, hour) = &groups[group as usize];
-            let key = self.query.by.iter().map(|dimension| match dimension {
+            let key = self.query.group_by.iter().map(|dimension| match dimension {
                 Dimension::Domain => String::from_utf8_lossy(&domain).into(),
                 Dimension::Tenant => String::from_utf8_lossy(tenant).into(),
                 Dimension::Class => String::from_utf8_lossy(class).into(),
@@ -210,11 +221,11 @@ impl ReportAggregator<'_> {
     }
 }
 
-/// Sums the second half of the shards on a further thread, if one can be started. Each thread needs
-/// a table of its own, so there are no more than two.
+/// Aggregates the shards in two halves, using a second thread if one can be started. Each thread
+/// needs its own table in memory, so at most two are used.
 fn sum_in_halves<'a>(
-    shards: &[Arc<Shard>],
-    sum: impl Fn(&[Arc<Shard>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,
+    shards: &[Arc<ShardHistory>],
+    sum: impl Fn(&[Arc<ShardHistory>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,
 ) -> Result<ReportAggregator<'a>, QueryError> {
     if shards.len() < 2 {
         return sum(shards);
@@ -234,7 +245,7 @@ fn sum_in_halves<'a>(
 }
 
 pub fn report(
-    shards: &[Arc<Shard>],
+    shards: &[Arc<ShardHistory>],
     query: &ReportQuery,
     part: DomainPartition,
 ) -> Result<Table, QueryError> {

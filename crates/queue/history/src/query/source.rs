@@ -1,4 +1,5 @@
-//! Segments and tails, read alike as sequences of blocks.
+//! Reads segment files and in-memory recent events through one interface, as sequences of event
+//! blocks.
 
 use std::io;
 use std::ops::Range;
@@ -8,26 +9,27 @@ use std::sync::Arc;
 use events::varint::Reader;
 
 use crate::format::block::Block;
-use crate::format::bloom::Keys;
+use crate::format::bloom::BloomKeys;
 use crate::format::frame::Tag;
 use crate::format::row::Row;
-use crate::format::run::Run;
-use crate::format::segment::{Segment, SegmentFile, is_damage};
+use crate::format::run::EventRun;
+use crate::format::segment::{Segment, SegmentFile, is_corruption};
 use crate::format::span::Span;
-use crate::shard::Shard;
+use crate::shard::ShardHistory;
 use crate::types::Error;
 
 /// Error from a history query.
 pub enum QueryError {
-    /// The query can run again once this segment is repaired.
+    /// This segment file is corrupt. The query can be retried once it is repaired.
     Damaged(Arc<Segment>),
     Other(Error),
 }
 
-/// Classifies the errors of reading a segment.
-pub fn failure(segment: &Arc<Segment>) -> impl Fn(io::Error) -> QueryError {
+/// Returns a function that converts an I/O error from reading `segment` into a `QueryError`,
+/// distinguishing corruption from other failures.
+pub fn segment_error_mapper(segment: &Arc<Segment>) -> impl Fn(io::Error) -> QueryError {
     |error| {
-        if is_damage(&error) {
+        if is_corruption(&error) {
             QueryError::Damaged(segment.clone())
         } else {
             QueryError::Other(error.into())
@@ -35,34 +37,39 @@ pub fn failure(segment: &Arc<Segment>) -> impl Fn(io::Error) -> QueryError {
     }
 }
 
-pub enum Source<'a> {
+pub enum EventSource<'a> {
     Segment(&'a Arc<Segment>),
-    Tail(&'a Run),
+    Tail(&'a EventRun),
 }
 
-/// Location of a block's rows.
+/// Where a block of events is stored: in a segment file or in memory.
 pub enum BlockLocation<'a> {
     File(&'a Arc<Segment>, Rc<SegmentFile>, Range<u64>),
-    Memory(&'a Run),
+    Memory(&'a EventRun),
 }
 
-/// Everything that a shard has, in order.
-pub fn sources(shard: &Shard) -> impl Iterator<Item = (Span, Source<'_>)> {
+/// Returns a shard's segment files and then its in-memory event runs, in log order.
+pub fn sources(shard: &ShardHistory) -> impl Iterator<Item = (Span, EventSource<'_>)> {
     let segments = shard
         .segments
         .iter()
-        .map(|segment| (segment.span, Source::Segment(segment)));
-    segments.chain(shard.tail.iter().map(|run| (run.span, Source::Tail(run))))
+        .map(|segment| (segment.span, EventSource::Segment(segment)));
+    segments.chain(
+        shard
+            .tail
+            .iter()
+            .map(|run| (run.span, EventSource::Tail(run))),
+    )
 }
 
-impl<'a> Source<'a> {
-    /// The blocks that may have the keys, in order.
-    pub fn blocks(&self, keys: &Keys) -> Result<Vec<(Span, BlockLocation<'a>)>, QueryError> {
+impl<'a> EventSource<'a> {
+    /// Returns, in log order, the event blocks that the Bloom filters do not rule out for `keys`.
+    pub fn blocks(&self, keys: &BloomKeys) -> Result<Vec<(Span, BlockLocation<'a>)>, QueryError> {
         let segment = match *self {
             Self::Tail(run) => return Ok(vec![(run.span, BlockLocation::Memory(run))]),
             Self::Segment(segment) => segment,
         };
-        let file = Rc::new(SegmentFile::open(segment).map_err(failure(segment))?);
+        let file = Rc::new(SegmentFile::open(segment).map_err(segment_error_mapper(segment))?);
         let wanted = if keys.is_empty() {
             vec![true; file.blocks.len()]
         } else {
@@ -74,7 +81,7 @@ impl<'a> Source<'a> {
                     .collect()
             };
             file.read(&file.filters, Tag::Filters, probe)
-                .map_err(failure(segment))?
+                .map_err(segment_error_mapper(segment))?
         };
         let blocks = file.blocks.iter().zip(wanted).filter(|(_, wanted)| *wanted);
         Ok(blocks
@@ -95,7 +102,7 @@ impl BlockLocation<'_> {
             Self::File(segment, file, place) => {
                 let decode = |bytes: &[u8]| Some(visit(&Block::decode(bytes)?.rows()?));
                 file.read(place, Tag::Block, decode)
-                    .map_err(failure(segment))
+                    .map_err(segment_error_mapper(segment))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Every loss becomes a gap, and a peer fills it.
+//! Tests that lost events are always reported as a gap, and that another replica can fill the gap.
 
 use std::fs;
 use std::sync::mpsc;
@@ -9,8 +9,8 @@ use super::*;
 use crate::Retention;
 use crate::inbox::BUFFER_BYTES_MAX;
 
-/// A store with the entries `first..=last`.
-fn filled(log: &Log, first: u64, last: u64) -> (TempDir, Store) {
+/// Creates a store in a temporary directory with the events of log entries `first..=last`.
+fn store_with_events(log: &TestEventLog, first: u64, last: u64) -> (TempDir, Store) {
     let directory = tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     log.append(&store, first, last);
@@ -39,18 +39,18 @@ fn fill_from(peer: &Store, store: &Store) {
 
 #[test]
 fn damage_becomes_a_gap_that_a_peer_fills() {
-    let log = Log::new(1, 0, 4_000);
-    let (_directory, peer) = filled(&log, 1, log.last);
+    let log = TestEventLog::new(1, 0, 4_000);
+    let (_directory, peer) = store_with_events(&log, 1, log.last);
     let mut gaps = 0;
     for seed in 0..12 {
         println!("seed {seed}");
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (directory, store) = filled(&log, 1, log.last - 1);
+        let (directory, store) = store_with_events(&log, 1, log.last - 1);
         drop(store);
-        for path in files(directory.path(), "") {
+        for path in files_with_suffix(directory.path(), "") {
             let mut bytes = fs::read(&path).unwrap();
             let from = [0, bytes.len().saturating_sub(99)][rng.random_range(0..2)];
-            damage(rng, &mut bytes, from);
+            corrupt_bytes(rng, &mut bytes, from);
             match rng.random_range(0..6) {
                 0 => fs::remove_file(path).unwrap(),
                 1..4 => fs::write(path, bytes).unwrap(),
@@ -60,49 +60,59 @@ fn damage_becomes_a_gap_that_a_peer_fills() {
         let store = Store::open(directory.path()).unwrap();
         log.append(&store, log.last, log.last);
         assert!(store.sync(TIMEOUT));
-        gaps += log.check(&store).len();
+        gaps += log.assert_matches_store(&store).len();
         fill_from(&peer, &store);
-        assert_eq!(log.check(&reopen(store, &directory)), []);
+        assert_eq!(log.assert_matches_store(&reopen(store, &directory)), []);
     }
     assert!(gaps > 0);
 }
 
 #[test]
 fn flipped_bit_loses_at_most_one_block() {
-    let log = Log::new(2, 0, 2_000);
-    let (directory, store) = filled(&log, 1, log.last);
+    let log = TestEventLog::new(2, 0, 2_000);
+    let (directory, store) = store_with_events(&log, 1, log.last);
     for in_block in [false, true] {
-        let path = files(directory.path(), "segment1").remove(0);
+        let path = files_with_suffix(directory.path(), "segment1").remove(0);
         let mut bytes = fs::read(&path).unwrap();
         let at = if in_block { 99 } else { bytes.len() - 20 };
         bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
-        assert_eq!(log.check(&store).len(), usize::from(in_block));
+        assert_eq!(
+            log.assert_matches_store(&store).len(),
+            usize::from(in_block)
+        );
     }
     assert!((1..1_100).contains(&store.statistics().lost_to_damage));
 }
 
 #[test]
 fn a_crash_within_a_merge_counts_nothing_twice() {
-    let log = Log::new(3, 0, 12_000);
-    let (early, store) = filled(&log, 1, 3_500);
+    let log = TestEventLog::new(3, 0, 12_000);
+    let (early, store) = store_with_events(&log, 1, 3_500);
     drop(store);
-    let (directory, store) = filled(&log, 1, log.last);
+    let (directory, store) = store_with_events(&log, 1, log.last);
     drop(store);
-    let merged = files(directory.path(), "segment1").len();
-    for path in files(early.path(), "segment1") {
+    let merged = files_with_suffix(directory.path(), "segment1").len();
+    for path in files_with_suffix(early.path(), "segment1") {
         fs::copy(&path, directory.path().join(path.file_name().unwrap())).unwrap();
     }
-    assert!(files(directory.path(), "segment1").len() > merged);
-    assert_eq!(log.check(&Store::open(directory.path()).unwrap()), []);
-    assert_eq!(files(directory.path(), "segment1").len(), merged);
+    assert!(files_with_suffix(directory.path(), "segment1").len() > merged);
+    assert_eq!(
+        log.assert_matches_store(&Store::open(directory.path()).unwrap()),
+        []
+    );
+    assert_eq!(
+        files_with_suffix(directory.path(), "segment1").len(),
+        merged
+    );
 }
 
 #[test]
 fn failed_writes_become_a_gap_and_the_store_recovers() {
-    let log = Log::new(4, 0, 5_000);
-    let (directory, store) = filled(&log, 1, 2_000);
-    // No file can be created while a directory has this name.
+    let log = TestEventLog::new(4, 0, 5_000);
+    let (directory, store) = store_with_events(&log, 1, 2_000);
+    // The store writes every new file under the name `temporary` first, so a directory with that
+    // name makes those writes fail.
     let obstacle = directory.path().join("temporary");
     fs::create_dir(&obstacle).unwrap();
     let store = reopen(store, &directory);
@@ -117,7 +127,7 @@ fn failed_writes_become_a_gap_and_the_store_recovers() {
         log.events.len() as u64
     );
     let store = reopen(store, &directory);
-    let gaps = log.check(&store);
+    let gaps = log.assert_matches_store(&store);
     assert_eq!(gaps.len(), 1);
     assert_eq!(
         store.report(&[0], &ReportQuery::default()).unwrap().gaps,
@@ -132,7 +142,7 @@ fn failed_writes_become_a_gap_and_the_store_recovers() {
 
 #[test]
 fn a_stalled_writer_blocks_no_append() {
-    let mut log = Log::new(5, 0, 400);
+    let mut log = TestEventLog::new(5, 0, 400);
     let large: Arc<str> = "x".repeat(BUFFER_BYTES_MAX / 500).into();
     log.events
         .iter_mut()
@@ -152,20 +162,23 @@ fn a_stalled_writer_blocks_no_append() {
         statistics.events + statistics.lost_to_overflow,
         log.events.len() as u64
     );
-    assert_eq!(log.check(&reopen(store, &directory)).len(), 1);
+    assert_eq!(
+        log.assert_matches_store(&reopen(store, &directory)).len(),
+        1
+    );
 }
 
 #[test]
 fn retention_uses_given_time_and_tolerates_future_events() {
-    let mut log = Log::new(6, 0, 9_000);
+    let mut log = TestEventLog::new(6, 0, 9_000);
     log.events[0].time_ms += 30 * DAY_MS;
-    let (_directory, store) = filled(&log, 1, log.last);
+    let (_directory, store) = store_with_events(&log, 1, log.last);
     let kept = |time_ms, days| {
         store.set_retention_time(time_ms);
-        let octets = u64::MAX;
+        let size_bytes = u64::MAX;
         store.set_retention(Retention {
             days,
-            max_bytes: octets,
+            max_bytes: size_bytes,
         });
         // The second sync waits for the deletion that follows the first.
         assert!(store.sync(TIMEOUT) && store.sync(TIMEOUT));
@@ -177,8 +190,8 @@ fn retention_uses_given_time_and_tolerates_future_events() {
 }
 
 #[test]
-fn retention_removes_the_oldest_events_and_tells_cursors() {
-    let log = Log::new(6, 0, 9_000);
+fn retention_removes_oldest_events_and_readers_see_a_gap() {
+    let log = TestEventLog::new(6, 0, 9_000);
     for retention in [
         Retention {
             days: 2,
@@ -189,7 +202,7 @@ fn retention_removes_the_oldest_events_and_tells_cursors() {
             max_bytes: 1 << 20,
         },
     ] {
-        let (directory, store) = filled(&log, 1, log.last);
+        let (directory, store) = store_with_events(&log, 1, log.last);
         store.set_retention(retention);
         assert!(store.sync(TIMEOUT));
         let since_ms = unix_ms() - u64::from(retention.days) * DAY_MS;
@@ -210,25 +223,25 @@ fn retention_removes_the_oldest_events_and_tells_cursors() {
         assert!(covered > 0 && table.total.events() == covered as u64);
 
         let store = reopen(store, &directory);
-        let octets: u64 = files(directory.path(), "")
+        let size_bytes: u64 = files_with_suffix(directory.path(), "")
             .iter()
             .map(|path| path.metadata().unwrap().len())
             .sum();
-        assert!(octets <= retention.max_bytes);
+        assert!(size_bytes <= retention.max_bytes);
         assert_eq!(store.gaps(0), []);
-        let expired = log.check(&store);
+        let expired = log.assert_matches_store(&store);
         assert_eq!(expired.len(), 1);
         assert_eq!(expired[0].time_ms < since_ms, retention.days == 2);
 
-        let (_directory, new_replica) = filled(&log, 8_900, log.last);
+        let (_directory, new_replica) = store_with_events(&log, 8_900, log.last);
         fill_from(&store, &new_replica);
-        assert_eq!(log.check(&new_replica), expired);
+        assert_eq!(log.assert_matches_store(&new_replica), expired);
     }
 }
 
 #[test]
 fn removing_a_shard_or_turning_history_off_leaves_nothing() {
-    let log = Log::new(7, 0, 2_000);
+    let log = TestEventLog::new(7, 0, 2_000);
     let ways: [fn(&Store); 2] = [
         |store| store.remove_shard(0),
         |store| {
@@ -239,7 +252,7 @@ fn removing_a_shard_or_turning_history_off_leaves_nothing() {
         },
     ];
     for remove in ways {
-        let (directory, store) = filled(&log, 1, 1_900);
+        let (directory, store) = store_with_events(&log, 1, 1_900);
         log.append(&store, 1_901, log.last);
         remove(&store);
         let store = reopen(store, &directory);
@@ -249,12 +262,12 @@ fn removing_a_shard_or_turning_history_off_leaves_nothing() {
 }
 
 #[test]
-fn entries_that_a_snapshot_skipped_are_a_gap_at_once() {
-    let log = Log::new(8, 0, 100);
-    let (directory, store) = filled(&log, 1, 40);
+fn entries_skipped_by_snapshot_become_a_gap_immediately() {
+    let log = TestEventLog::new(8, 0, 100);
+    let (directory, store) = store_with_events(&log, 1, 40);
     store.skip_to(0, 100);
     store.skip_to(0, 20);
     let store = reopen(store, &directory);
     assert_eq!(store.gaps(0), [41..=100]);
-    assert_eq!(log.check(&store).len(), 1);
+    assert_eq!(log.assert_matches_store(&store).len(), 1);
 }

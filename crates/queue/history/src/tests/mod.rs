@@ -1,4 +1,5 @@
-//! The store on real files, compared with plain lists of events. Failures name their seed.
+//! Tests the history store on real files, comparing its results with plain lists of events.
+//! Failures print their random seed.
 
 mod codec;
 mod faults;
@@ -23,14 +24,14 @@ use crate::format::rollup::{DAY_MS, HOUR_MS};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The events of one shard's log, over the three days before today.
-struct Log {
+/// Randomly generated events of one shard's Raft log, spread over the three days before today.
+struct TestEventLog {
     shard: u32,
     last: u64,
     events: Vec<Event>,
 }
 
-fn text(rng: &mut StdRng) -> Arc<str> {
+fn random_text(rng: &mut StdRng) -> Arc<str> {
     match rng.random_range(0..5) {
         0 => "".into(),
         1 => "grüße\0\n".into(),
@@ -40,47 +41,47 @@ fn text(rng: &mut StdRng) -> Arc<str> {
     }
 }
 
-fn detail(rng: &mut StdRng, kind: Kind) -> Detail {
+fn random_detail(rng: &mut StdRng, kind: Kind) -> Detail {
     let reason = Reason::from_number(rng.random_range(0..10));
     match kind {
         _ if rng.random_bool(0.05) => Detail::None,
         Kind::Accepted => Detail::Acceptance(Acceptance {
             size: rng.random(),
-            client_address: text(rng),
-            principal: text(rng),
-            listener: text(rng),
-            tls: text(rng),
-            is_report: rng.random(),
+            client_address: random_text(rng),
+            principal: random_text(rng),
+            listener: random_text(rng),
+            tls: random_text(rng),
+            is_dsn: rng.random(),
         }),
         Kind::Held | Kind::Released | Kind::Dropped => Detail::Action {
-            actor: text(rng),
-            reason: text(rng),
+            actor: random_text(rng),
+            reason: random_text(rng),
         },
         Kind::LateBounce | Kind::Complained => Detail::Feedback(Feedback {
-            reporter: text(rng),
-            status: text(rng),
-            text: text(rng),
+            reporter: random_text(rng),
+            status: random_text(rng),
+            text: random_text(rng),
             reason,
         }),
         _ => Detail::Attempt(Attempt {
             number: rng.random(),
-            host: text(rng),
-            address: text(rng),
-            tls: text(rng),
+            host: random_text(rng),
+            address: random_text(rng),
+            tls: random_text(rng),
             code: rng.random(),
-            enhanced: text(rng),
-            text: text(rng),
+            enhanced: random_text(rng),
+            text: random_text(rng),
             reason,
             smart_host: rng.random(),
             duration_ms: rng.random(),
-            retry_ms: rng.random(),
+            retry_at_ms: rng.random(),
             ambiguous: rng.random(),
-            corrects: rng.random(),
+            supersedes_failure: rng.random(),
         }),
     }
 }
 
-impl Log {
+impl TestEventLog {
     fn new(seed: u64, shard: u32, last: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed * 256 + u64::from(shard));
         let start_ms = (unix_ms() / DAY_MS - 3) * DAY_MS;
@@ -114,8 +115,8 @@ impl Log {
                     tenant: ["shop", "Shop", "blog"][rng.random_range(0..3)].into(),
                     class: ["", "bulk"][rng.random_range(0..2)].into(),
                     accepted_ms: time_ms - rng.random_range(0..100_000),
-                    node: text(rng),
-                    detail: detail(rng, kind),
+                    node: random_text(rng),
+                    detail: random_detail(rng, kind),
                 });
             }
         }
@@ -138,8 +139,9 @@ impl Log {
         }
     }
 
-    /// Checks that every event is either read and counted once or lies in a gap. Returns the gaps.
-    fn check(&self, store: &Store) -> Vec<Event> {
+    /// Checks that every generated event is either read from the store and counted once, or lies in
+    /// a reported range of missing events. Returns the markers of those ranges.
+    fn assert_matches_store(&self, store: &Store) -> Vec<Event> {
         let read = read_all(store, self.shard, &Filter::default(), 997);
         assert!(read.is_sorted_by(|a, b| a.id < b.id));
         let (gaps, found): (Vec<_>, Vec<_>) =
@@ -158,7 +160,7 @@ impl Log {
             &[self.shard],
             &found,
             &ReportQuery {
-                by: vec![Dimension::Domain],
+                group_by: vec![Dimension::Domain],
                 ..ReportQuery::default()
             },
         );
@@ -207,7 +209,7 @@ fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQ
                     .unwrap()
                     .to_string()
             };
-            let key = query.by.iter().map(|dimension| match dimension {
+            let key = query.group_by.iter().map(|dimension| match dimension {
                 Dimension::Domain => domain.clone(),
                 Dimension::Tenant => event.tenant.to_string(),
                 Dimension::Class => event.class.to_string(),
@@ -235,7 +237,7 @@ fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQ
     );
 }
 
-fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+fn files_with_suffix(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -246,16 +248,14 @@ fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Flips a bit, zeroes a stretch or cuts the end off, at or after `from`.
-fn damage(rng: &mut StdRng, bytes: &mut Vec<u8>, from: usize) {
+/// Corrupts `bytes` at a random offset at or after `from`, by flipping a bit, zeroing a range or
+/// truncating.
+fn corrupt_bytes(rng: &mut StdRng, bytes: &mut Vec<u8>, from: usize) {
     if from < bytes.len() {
         let at = rng.random_range(from..bytes.len());
         match rng.random_range(0..3) {
             0 => bytes[at] ^= 1 << rng.random_range(0..8),
-            1 => bytes[at..]
-                .iter_mut()
-                .take(512)
-                .for_each(|octet| *octet = 0),
+            1 => bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0),
             _ => bytes.truncate(at),
         }
     }

@@ -8,20 +8,21 @@ use tempfile::{TempDir, tempdir};
 use super::*;
 use crate::{Error, REPORT_ROWS_MAX, Retention};
 
-/// The files of a running store, as kill -9 would leave them.
+/// Copies the files of a running store to a new directory, in the state that `kill -9` would leave
+/// them.
 fn crash_image(directory: &Path) -> TempDir {
     loop {
-        let (image, listed) = (tempdir().unwrap(), files(directory, ""));
+        let (image, listed) = (tempdir().unwrap(), files_with_suffix(directory, ""));
         let copied = listed
             .iter()
             .all(|path| fs::copy(path, image.path().join(path.file_name().unwrap())).is_ok());
-        if copied && listed == files(directory, "") {
+        if copied && listed == files_with_suffix(directory, "") {
             return image;
         }
     }
 }
 
-fn check_queries(rng: &mut StdRng, store: &Store, logs: &[Log]) {
+fn check_queries(rng: &mut StdRng, store: &Store, logs: &[TestEventLog]) {
     let mut all: Vec<Event> = logs.iter().flat_map(|log| log.events.clone()).collect();
     all.sort_by_key(|event| (event.time_ms, event.id));
     for _ in 0..25 {
@@ -72,7 +73,7 @@ fn check_queries(rng: &mut StdRng, store: &Store, logs: &[Log]) {
         );
 
         let query = ReportQuery {
-            by: Dimension::ALL
+            group_by: Dimension::ALL
                 .into_iter()
                 .filter(|_| rng.random_bool(0.4))
                 .collect(),
@@ -114,12 +115,13 @@ fn crashes_and_replays_lose_nothing_and_count_nothing_twice() {
     for seed in 0..4 {
         println!("seed {seed}");
         let rng = &mut StdRng::seed_from_u64(seed);
-        let logs = [0, 1].map(|shard| Log::new(seed, shard, 4_000));
+        let logs = [0, 1].map(|shard| TestEventLog::new(seed, shard, 4_000));
         let (mut directory, mut synced) = (tempdir().unwrap(), 0);
         while synced < 4_000 {
             let store = Store::open(directory.path()).unwrap();
             if rng.random() {
-                // Small tails, many merges and frequent rewrites of the journal.
+                // A small size limit forces small segment files, many merges and frequent journal
+                // rewrites.
                 store.set_retention(Retention {
                     days: 30,
                     max_bytes: 6 << 20,
@@ -138,8 +140,9 @@ fn crashes_and_replays_lose_nothing_and_count_nothing_twice() {
             let image = crash_image(directory.path());
             let mut journal = fs::read(image.path().join("journal1")).unwrap();
             if journal.starts_with(&durable) {
-                // A power cut may do anything to what was not synced.
-                damage(rng, &mut journal, durable.len());
+                // Simulate a power failure by corrupting the part of the journal that was not
+                // synced.
+                corrupt_bytes(rng, &mut journal, durable.len());
                 fs::write(image.path().join("journal1"), journal).unwrap();
             }
             drop(store);
@@ -147,13 +150,13 @@ fn crashes_and_replays_lose_nothing_and_count_nothing_twice() {
         }
         let store = Store::open(directory.path()).unwrap();
         logs.iter()
-            .for_each(|log| assert_eq!(log.check(&store), []));
+            .for_each(|log| assert_eq!(log.assert_matches_store(&store), []));
         check_queries(rng, &store, &logs);
     }
 }
 
 #[test]
-fn the_top_of_more_domains_than_fit_in_memory_is_exact() {
+fn top_domains_are_exact_beyond_the_row_limit() {
     let directory = tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let domains = REPORT_ROWS_MAX as u64 + 1;
@@ -174,7 +177,7 @@ fn the_top_of_more_domains_than_fit_in_memory_is_exact() {
     }
     assert!(store.sync(TIMEOUT));
     let query = |top| ReportQuery {
-        by: vec![Dimension::Domain],
+        group_by: vec![Dimension::Domain],
         top,
         ..ReportQuery::default()
     };
@@ -194,15 +197,15 @@ fn the_top_of_more_domains_than_fit_in_memory_is_exact() {
 
 #[test]
 fn listener_is_notified_of_new_events() {
-    let (directory, log) = (tempdir().unwrap(), Log::new(0, 5, 20));
+    let (directory, log) = (tempdir().unwrap(), TestEventLog::new(0, 5, 20));
     let store = Store::open(directory.path()).unwrap();
     log.append(&store, 1, 13);
     assert!(store.sync(TIMEOUT));
     let end = store.seek(5, u64::MAX).unwrap();
-    let (sender, heard) = std::sync::mpsc::channel();
+    let (sender, notifications) = std::sync::mpsc::channel();
     store.on_events(move |shard| _ = sender.send(shard));
     log.append(&store, 14, 20);
-    assert_eq!(heard.recv_timeout(TIMEOUT), Ok(5));
+    assert_eq!(notifications.recv_timeout(TIMEOUT), Ok(5));
     assert_eq!(
         store.read(end, &Filter::default(), 99).unwrap().events,
         log.between(14, 20)

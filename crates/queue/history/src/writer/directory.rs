@@ -7,43 +7,47 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::format::export::Floor;
-use crate::format::segment::{Builder, Segment, damaged, is_damage};
+use crate::format::export::RetentionFloor;
+use crate::format::segment::{Builder, Segment, corruption_error, is_corruption};
 use crate::format::span::Span;
 use crate::shared::Shared;
 
-// The digit is the version of the format. Files with other names are left alone.
+// File names and extensions. The trailing digit is the format version. Files with other names are
+// ignored.
 pub const JOURNAL: &str = "journal1";
 const SEGMENT: &str = "segment1";
 const FLOOR: &str = "floor1";
-/// Every file has this name until it is complete and durable.
+/// The name under which each file is written before it is synced and renamed.
 const TEMPORARY: &str = "temporary";
-/// Bytes discarded around an unreadable sector.
+/// Chunk size in bytes for reading a possibly damaged file. An unreadable sector loses its whole
+/// chunk.
 const SALVAGE_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Directory {
     pub path: PathBuf,
-    /// The highest serial number of a segment. A repaired segment needs a name of its own.
+    /// The highest serial number used in a segment file name. The serial number gives a repaired
+    /// segment a different name from the file it replaces.
     serial: u64,
 }
 
-fn parse<const N: usize>(path: &Path, extension: &str) -> Option<(u32, [u64; N])> {
+fn parse_file_name<const N: usize>(path: &Path, extension: &str) -> Option<(u32, [u64; N])> {
     path.extension().filter(|found| *found == extension)?;
     let (shard, rest) = path.file_stem()?.to_str()?.split_once('-')?;
     let numbers: Option<Vec<u64>> = rest.split('-').map(|number| number.parse().ok()).collect();
     Some((shard.parse().ok()?, numbers?.try_into().ok()?))
 }
 
-/// The contents of a file, with zeros for what is unreadable. A missing file is empty.
+/// Reads a possibly damaged file, leaving zeros in place of unreadable chunks. A missing file is
+/// treated as empty.
 pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
     let file = match File::open(path) {
-        Err(error) if is_damage(&error) => return Ok(Vec::new()),
+        Err(error) if is_corruption(&error) => return Ok(Vec::new()),
         other => other?,
     };
     let mut bytes = vec![0; file.metadata()?.len() as usize];
     for (number, chunk) in bytes.chunks_mut(SALVAGE_CHUNK_BYTES).enumerate() {
         match file.read_exact_at(chunk, (number * SALVAGE_CHUNK_BYTES) as u64) {
-            Err(error) if !is_damage(&error) => return Err(error),
+            Err(error) if !is_corruption(&error) => return Err(error),
             _ => {}
         }
     }
@@ -51,8 +55,8 @@ pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 impl Directory {
-    /// Loads floors and segments into `shared`, and deletes those that were superseded before a
-    /// crash.
+    /// Loads each shard's retention boundary and segment files into `shared`, and deletes files
+    /// that were superseded before a crash.
     pub fn load(path: &Path, shared: &Shared) -> io::Result<Self> {
         let mut this = Self {
             path: std::path::absolute(path)?,
@@ -65,14 +69,17 @@ impl Directory {
         let mut segments = Vec::new();
         for entry in entries {
             let path = entry?.path();
-            if let Some((shard, [index, until_ms])) = parse(&path, FLOOR) {
-                let (known, found) = (shared.shard(shard).floor, Floor { index, until_ms });
+            if let Some((shard, [index, until_ms])) = parse_file_name(&path, FLOOR) {
+                let (known, found) = (
+                    shared.shard(shard).floor,
+                    RetentionFloor { index, until_ms },
+                );
                 this.remove_floor(shard, known.min(found));
                 shared.update(shard, |shard| {
                     shard.floor = known.max(found);
                     shard.last = shard.floor.index;
                 });
-            } else if let Some((shard, [span @ .., serial])) = parse::<6>(&path, SEGMENT)
+            } else if let Some((shard, [span @ .., serial])) = parse_file_name::<6>(&path, SEGMENT)
                 && let Some(span) = Span::from_numbers(span)
             {
                 this.serial = this.serial.max(serial);
@@ -119,7 +126,7 @@ impl Directory {
     }
 
     pub fn write_segment(&mut self, shard: u32, builder: Builder) -> io::Result<Segment> {
-        let (span, bytes) = builder.finish().ok_or_else(damaged)?;
+        let (span, bytes) = builder.finish().ok_or_else(corruption_error)?;
         self.serial += 1;
         let numbers = span.numbers().map(|number| number.to_string()).join("-");
         let name = format!("{shard}-{numbers}-{}.{SEGMENT}", self.serial);
@@ -131,16 +138,25 @@ impl Directory {
 
     /// Updates a shard's retention floor. It is stored as the name of an empty file, so it needs no
     /// space. If it is lost, expired entries appear as a gap.
-    pub fn move_floor(&self, shard: u32, old: Floor, new: Floor) -> io::Result<()> {
+    pub fn move_floor(
+        &self,
+        shard: u32,
+        old: RetentionFloor,
+        new: RetentionFloor,
+    ) -> io::Result<()> {
         let path = self.floor_path(shard, new);
         fs::rename(self.floor_path(shard, old), &path).or_else(|_| fs::write(&path, []))
     }
 
-    pub fn remove_floor(&self, shard: u32, floor: Floor) {
+    pub fn remove_floor(&self, shard: u32, floor: RetentionFloor) {
         let _ = fs::remove_file(self.floor_path(shard, floor));
     }
 
-    fn floor_path(&self, shard: u32, Floor { index, until_ms }: Floor) -> PathBuf {
+    fn floor_path(
+        &self,
+        shard: u32,
+        RetentionFloor { index, until_ms }: RetentionFloor,
+    ) -> PathBuf {
         self.path
             .join(format!("{shard}-{index}-{until_ms}.{FLOOR}"))
     }

@@ -1,4 +1,4 @@
-//! The file that makes the tails of all shards durable.
+//! The journal: one file that makes the recent in-memory events of all shards durable.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::directory::{Directory, JOURNAL};
-use crate::format::run::Run;
-use crate::shard::Shard;
+use crate::format::run::EventRun;
+use crate::shard::ShardHistory;
 
 /// Pause after a failed rewrite, so that the history does not compete with mail for a failing disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 #[derive(Default)]
 pub struct Journal {
-    /// `None` until the next rewrite. After a failed write or fsync a file's contents are unknown,
-    /// so it is never used again.
+    /// The open journal file, or `None` until the next rewrite. After a failed write or fsync the
+    /// file's contents are unknown, so it is never used again.
     file: Option<File>,
     pub size_bytes: u64,
     unsynced: bool,
@@ -33,7 +33,7 @@ impl Journal {
         }
     }
 
-    /// Syncs the journal and returns whether all tails are durable.
+    /// Syncs the journal and returns whether all shards' in-memory events are durable.
     pub fn sync(&mut self) -> bool {
         if std::mem::take(&mut self.unsynced)
             && let Some(Err(error)) = self.file.as_ref().map(File::sync_data)
@@ -43,7 +43,8 @@ impl Journal {
         self.file.is_some()
     }
 
-    /// Asks for a rewrite, which drops the records that are no longer in a tail.
+    /// Closes the journal file, which triggers a rewrite. The rewrite drops records whose events
+    /// are no longer held in memory.
     pub fn close(&mut self) {
         self.file = None;
     }
@@ -52,14 +53,14 @@ impl Journal {
         self.file.is_none() && self.failed.is_none_or(|time| time.elapsed() >= RETRY_PAUSE)
     }
 
-    pub fn rewrite(&mut self, directory: &Directory, shards: &[Arc<Shard>]) {
+    pub fn rewrite(&mut self, directory: &Directory, shards: &[Arc<ShardHistory>]) {
         let mut records = Vec::new();
         for shard in shards {
             shard
                 .tail
                 .iter()
                 .for_each(|run| run.write(shard.number, &mut records));
-            Run::position(shard.last).write(shard.number, &mut records);
+            EventRun::position(shard.last).write(shard.number, &mut records);
         }
         match directory.write(JOURNAL, &records) {
             Ok(file) => {

@@ -7,24 +7,25 @@ use std::time::{Duration, Instant};
 use util::clock::unix_ms;
 
 use super::Writer;
-use crate::format::export::Floor;
+use crate::format::export::RetentionFloor;
 use crate::format::rollup::HOUR_MS;
-use crate::format::segment::{Builder, Segment, is_damage};
+use crate::format::segment::{Builder, Segment, is_corruption};
 
 /// Target size of a merged segment in bytes. Larger segments speed up reports, but merging is done
 /// in memory and delays syncs.
 const MERGE_TARGET_BYTES: u64 = 8 << 20;
-/// Segments in one merge at most, which bounds its duration.
+/// Maximum number of segment files in one merge, which bounds its duration.
 const MERGED_SEGMENTS_MAX: usize = 64;
-/// Time that a merged segment covers at most. Files are deleted whole, so events stay on disk this
-/// long after they expired.
+/// Maximum time range of a merged segment file, in milliseconds. Files are deleted whole, so
+/// expired events can stay on disk this long.
 const MERGED_MS_MAX: u64 = 24 * HOUR_MS;
-/// Age at which a tail is sealed and the journal is rewritten, so that events of quiet shards
-/// expire too.
+/// Age at which a shard's in-memory events are written to a segment file and the journal is
+/// rewritten, so that events of quiet shards expire too.
 const TAIL_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// The first group of small consecutive segments that is large enough or cannot grow any more.
-fn mergeable(mut segments: &[Arc<Segment>], target: u64) -> Option<&[Arc<Segment>]> {
+/// Returns the first group of small consecutive segments to merge: one that reaches `target` bytes
+/// or cannot grow further.
+fn find_mergeable_segments(mut segments: &[Arc<Segment>], target: u64) -> Option<&[Arc<Segment>]> {
     let is_small = |segment: &Segment| segment.size_bytes < target / 2;
     loop {
         let first = segments.first()?;
@@ -45,9 +46,13 @@ fn mergeable(mut segments: &[Arc<Segment>], target: u64) -> Option<&[Arc<Segment
     }
 }
 
-/// A shard's first segment with events, and the time of its last event. If a wrong clock dated that
-/// after `future_ms`, a later segment's time is used; otherwise it would block all deletion.
-fn first_with_time(segments: &[Arc<Segment>], future_ms: u64) -> Option<(&Arc<Segment>, u64)> {
+/// Returns a shard's first non-empty segment and the time of its last event. If a wrong clock put
+/// that time after `future_ms`, a later segment's time is used, because the segment would otherwise
+/// block all deletion.
+fn oldest_segment_with_time(
+    segments: &[Arc<Segment>],
+    future_ms: u64,
+) -> Option<(&Arc<Segment>, u64)> {
     let mut filled = segments.iter().filter(|segment| segment.span.events > 0);
     let first = filled.clone().next()?;
     let dated = filled.find(|segment| segment.span.until_ms <= future_ms);
@@ -56,20 +61,20 @@ fn first_with_time(segments: &[Arc<Segment>], future_ms: u64) -> Option<(&Arc<Se
 
 impl Writer {
     pub(super) fn maintain(&mut self) {
-        self.maintained = Instant::now();
+        self.last_maintenance = Instant::now();
         let old_ms = unix_ms().saturating_sub(TAIL_AGE_MAX.as_millis() as u64);
         for shard in self.shared.all() {
             if shard.tail_span().is_some_and(|span| span.since_ms < old_ms) {
-                self.seal(shard.number);
+                self.flush_tail(shard.number);
             }
-            self.grown.insert(shard.number);
+            self.merge_candidates.insert(shard.number);
         }
-        if self.rewritten.elapsed() >= TAIL_AGE_MAX {
+        if self.last_journal_rewrite.elapsed() >= TAIL_AGE_MAX {
             self.journal.close();
         }
     }
 
-    /// Deletes the oldest segments until both limits hold.
+    /// Deletes the oldest segment files until both the age and size limits are met.
     pub(super) fn expire(&mut self) {
         let cutoff_ms = self.shared.cutoff_ms();
         let future_ms = unix_ms() + HOUR_MS;
@@ -86,18 +91,18 @@ impl Writer {
                 .sum();
             let firsts = shards
                 .iter()
-                .filter_map(|shard| first_with_time(&shard.segments, future_ms));
+                .filter_map(|shard| oldest_segment_with_time(&shard.segments, future_ms));
             match firsts.min_by_key(|(_, until_ms)| *until_ms) {
                 Some((oldest, until_ms)) if bytes > budget || until_ms < cutoff_ms => {
                     let index = oldest.span.last;
-                    self.raise_floor(oldest.shard, Floor { index, until_ms });
+                    self.raise_floor(oldest.shard, RetentionFloor { index, until_ms });
                 }
                 _ => return,
             }
         }
     }
 
-    pub(super) fn raise_floor(&mut self, number: u32, floor: Floor) {
+    pub(super) fn raise_floor(&mut self, number: u32, floor: RetentionFloor) {
         let shard = self.shared.shard(number);
         if let Err(error) = self.directory.move_floor(number, shard.floor, floor) {
             tracing::warn!(shard = number, %error, "the history cannot record which events expired; check the disk");
@@ -111,16 +116,18 @@ impl Writer {
         });
     }
 
-    /// Does one merge at most, so that appends and syncs get their turn.
+    /// Performs at most one merge of small segment files, so that appends and syncs are not delayed
+    /// for long.
     pub(super) fn merge_one(&mut self) {
-        // Retention by size should take only a small part of a shard's history at a time.
+        // Limit the merged size, so that deleting one file for the size limit removes only a small
+        // part of a shard's history.
         let shards = self.shared.shards.lock().len().max(1) as u64;
         let target = (self.retention.max_bytes / shards / 8).min(MERGE_TARGET_BYTES);
-        while let Some(number) = self.grown.pop_first() {
+        while let Some(number) = self.merge_candidates.pop_first() {
             let shard = self.shared.shard(number);
-            if let Some(group) = mergeable(&shard.segments, target) {
+            if let Some(group) = find_mergeable_segments(&shard.segments, target) {
                 match self.merge(number, group) {
-                    Ok(()) => _ = self.grown.insert(number),
+                    Ok(()) => _ = self.merge_candidates.insert(number),
                     Err(error) => {
                         tracing::warn!(shard = number, %error, "history files cannot be merged; check the disk")
                     }
@@ -134,7 +141,7 @@ impl Writer {
         let mut builder = Builder::default();
         for segment in group {
             if let Err(error) = builder.add_segment(segment) {
-                if is_damage(&error) {
+                if is_corruption(&error) {
                     self.repair(segment.clone())?;
                 }
                 return Err(error);

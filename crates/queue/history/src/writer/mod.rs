@@ -1,4 +1,4 @@
-//! The store's thread, which makes every change to the shards and their files.
+//! The history store's writer thread, which makes every change to the shards and their files.
 
 mod directory;
 mod journal;
@@ -13,16 +13,17 @@ use std::time::{Duration, Instant};
 
 use self::directory::{Directory, JOURNAL, salvage};
 use self::journal::Journal;
-use crate::format::run::Run;
+use crate::format::run::EventRun;
 use crate::format::segment::{Builder, Segment};
 use crate::inbox::{Batch, Job};
 use crate::shared::Shared;
 use crate::types::Retention;
 
-/// Size in bytes at which a tail becomes a segment: about 4,000 events, which share two fsyncs.
+/// Size in bytes at which a shard's in-memory events are written to a segment file. That is about
+/// 4,000 events for two fsyncs.
 const TAIL_BYTES_MAX: usize = 1 << 20;
-/// Journal size in bytes that triggers a rewrite. Startup reads all of it. The tails together may
-/// use a third of this.
+/// Journal size in bytes that triggers a rewrite. Startup reads the whole journal. The in-memory
+/// events of all shards together may use a third of this.
 const JOURNAL_BYTES_MAX: u64 = 48 << 20;
 /// Lower bound of the journal's size limit, so that rewrites stay rare with a small retention.
 const JOURNAL_BYTES_MIN: u64 = 96 << 10;
@@ -35,9 +36,9 @@ pub struct Writer {
     journal: Journal,
     retention: Retention,
     /// Shards with new segments, which may need merging.
-    grown: BTreeSet<u32>,
-    maintained: Instant,
-    rewritten: Instant,
+    merge_candidates: BTreeSet<u32>,
+    last_maintenance: Instant,
+    last_journal_rewrite: Instant,
 }
 
 impl Writer {
@@ -47,15 +48,15 @@ impl Writer {
             shared,
             journal: Journal::default(),
             retention: Retention::default(),
-            grown: BTreeSet::new(),
-            maintained: Instant::now(),
-            rewritten: Instant::now(),
+            merge_candidates: BTreeSet::new(),
+            last_maintenance: Instant::now(),
+            last_journal_rewrite: Instant::now(),
         };
         let records = salvage(&path.join(JOURNAL))?;
         this.journal.size_bytes = records.len() as u64;
         this.shared.counters.lock().disk_bytes = this.journal.size_bytes;
-        for (shard, run) in Run::scan(&records) {
-            if let Some(run) = this.unseen(shard, run) {
+        for (shard, run) in EventRun::scan(&records) {
+            if let Some(run) = this.trim_known_entries(shard, run) {
                 this.push(shard, run);
             }
         }
@@ -64,7 +65,7 @@ impl Writer {
 
     pub fn run(mut self) {
         loop {
-            let timeout = if self.grown.is_empty() {
+            let timeout = if self.merge_candidates.is_empty() {
                 MAINTENANCE_INTERVAL
             } else {
                 Duration::ZERO
@@ -82,7 +83,8 @@ impl Writer {
     fn process_batch(&mut self, Batch { runs, jobs, .. }: Batch) {
         let retention = *self.shared.retention.lock();
         let limits_changed = std::mem::replace(&mut self.retention, retention) != retention;
-        // The inbox has dropped the runs that came before a removal.
+        // Handle shard removals before appends. The inbox has already dropped the events that were
+        // queued before each removal.
         for job in &jobs {
             if let Job::Remove(shard) = job {
                 self.remove(*shard);
@@ -100,17 +102,17 @@ impl Writer {
                 if let Job::Skip(shard, index) = *job
                     && index > self.shared.shard(shard).last
                 {
-                    self.push(shard, Run::position(index));
+                    self.push(shard, EventRun::position(index));
                     self.journal.close();
                     changed.insert(shard);
                 }
             }
         }
-        if limits_changed || self.maintained.elapsed() >= MAINTENANCE_INTERVAL {
+        if limits_changed || self.last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
             self.maintain();
         }
         self.limit_tails();
-        if !self.grown.is_empty() {
+        if !self.merge_candidates.is_empty() {
             self.expire();
         }
         self.shared.inbox.finish();
@@ -122,11 +124,11 @@ impl Writer {
         }
         if self.journal.needs_rewrite() {
             self.journal.rewrite(&self.directory, &self.shared.all());
-            self.rewritten = Instant::now();
+            self.last_journal_rewrite = Instant::now();
         }
         self.shared.counters.lock().disk_bytes = self.journal.size_bytes;
         for job in jobs {
-            // A caller that timed out no longer listens.
+            // Ignore send errors: a caller that timed out has dropped its receiver.
             match job {
                 Job::CatchUp(reply) => _ = reply.send(()),
                 Job::Sync(reply) => _ = reply.send(self.journal.sync()),
@@ -142,21 +144,23 @@ impl Writer {
         (self.retention.max_bytes / 8).clamp(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MAX)
     }
 
-    /// Returns the shards that have new events or gaps.
-    fn append(&mut self, runs: BTreeMap<u32, Vec<Run>>) -> BTreeSet<u32> {
+    /// Adds event runs to their shards and to the journal. Returns the shards that have new events
+    /// or new missing ranges.
+    fn append(&mut self, runs: BTreeMap<u32, Vec<EventRun>>) -> BTreeSet<u32> {
         let mut changed = BTreeSet::new();
-        let mut records = Vec::with_capacity(runs.values().flatten().map(Run::memory_bytes).sum());
+        let mut records =
+            Vec::with_capacity(runs.values().flatten().map(EventRun::memory_bytes).sum());
         for (shard, runs) in runs {
-            // A power cut can tear the journal's unsynced end. The log is applied again from before
-            // that point.
+            // A power failure can corrupt the journal's unsynced end. The Raft log is then replayed
+            // from an earlier point, so use the replayed events to fill any gaps.
             let last = self.shared.shard(shard).last;
             if runs.iter().any(|run| run.span.first <= last)
-                && let Err(error) = self.fill(shard, &runs)
+                && let Err(error) = self.fill_gaps(shard, &runs)
             {
                 tracing::warn!(shard, %error, "replayed events cannot be written to the history; check the disk");
             }
             for run in runs {
-                let Some(run) = self.unseen(shard, run) else {
+                let Some(run) = self.trim_known_entries(shard, run) else {
                     continue;
                 };
                 let next = self.shared.shard(shard).last + 1;
@@ -184,7 +188,8 @@ impl Writer {
         changed
     }
 
-    /// Seals the largest tails until the rest fit well into a rewritten journal.
+    /// Writes the largest in-memory event buffers to segment files until the rest use at most a
+    /// third of the journal's size limit.
     fn limit_tails(&mut self) {
         let mut tails: Vec<_> = self
             .shared
@@ -197,13 +202,14 @@ impl Writer {
         for (bytes, shard) in tails {
             kept += bytes;
             if kept > self.journal_limit() / 3 {
-                self.seal(shard);
+                self.flush_tail(shard);
             }
         }
     }
 
-    /// The part of a run that follows the shard's last entry.
-    fn unseen(&self, shard: u32, run: Run) -> Option<Run> {
+    /// Returns the part of `run` after the shard's last known log entry, or `None` if all of it is
+    /// already known.
+    fn trim_known_entries(&self, shard: u32, run: EventRun) -> Option<EventRun> {
         let last = self.shared.shard(shard).last;
         (run.span.last > last).then(|| {
             if run.span.first > last {
@@ -214,18 +220,19 @@ impl Writer {
         })
     }
 
-    fn push(&mut self, shard: u32, run: Run) {
+    fn push(&mut self, shard: u32, run: EventRun) {
         if run.span.first > self.shared.shard(shard).last + 1 {
-            self.seal(shard);
+            self.flush_tail(shard);
         }
         self.shared.update(shard, |shard| shard.push(run));
         if self.shared.shard(shard).tail_bytes() >= TAIL_BYTES_MAX {
-            self.seal(shard);
+            self.flush_tail(shard);
         }
     }
 
-    /// Turns a tail into a segment, or into a gap if that fails.
-    fn seal(&mut self, number: u32) {
+    /// Writes a shard's in-memory events to a segment file. If the write fails, they are recorded
+    /// as missing.
+    fn flush_tail(&mut self, number: u32) {
         let shard = self.shared.shard(number);
         let Some(span) = shard.tail_span() else {
             return;
@@ -247,7 +254,7 @@ impl Writer {
     }
 
     /// Writes one or more consecutive runs as a segment.
-    fn write_runs(&mut self, shard: u32, runs: &[Arc<Run>]) -> io::Result<Segment> {
+    fn write_runs(&mut self, shard: u32, runs: &[Arc<EventRun>]) -> io::Result<Segment> {
         let mut builder = Builder::default();
         if let Some(span) = runs.iter().map(|run| run.span).reduce(|a, b| a.join(b)) {
             let mut rows = Vec::with_capacity(span.events as usize);
@@ -255,7 +262,7 @@ impl Writer {
             builder.add_rows(span.first, span.last, &rows);
         }
         let segment = self.directory.write_segment(shard, builder)?;
-        self.grown.insert(shard);
+        self.merge_candidates.insert(shard);
         Ok(segment)
     }
 

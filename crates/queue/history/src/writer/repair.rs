@@ -1,4 +1,5 @@
-//! Turning damage into gaps, and filling gaps.
+//! Repairs corrupt segment files, recording lost events as gaps, and fills gaps with events from
+//! other replicas.
 
 use std::io;
 use std::sync::Arc;
@@ -6,9 +7,9 @@ use std::sync::Arc;
 use super::Writer;
 use super::directory::salvage;
 use crate::format::block::Block;
-use crate::format::export::{Floor, Import};
+use crate::format::export::{Import, RetentionFloor};
 use crate::format::frame::{self, Tag};
-use crate::format::run::Run;
+use crate::format::run::EventRun;
 use crate::format::segment::{Builder, Segment};
 
 impl Writer {
@@ -39,8 +40,8 @@ impl Writer {
             next = block.span.last + 1;
         }
         builders.push(builder);
-        // What cannot be written becomes part of the gap; otherwise no query would succeed on a
-        // full disk.
+        // Treat blocks that cannot be rewritten as lost. Otherwise no query would succeed on a full
+        // disk.
         let write = |builder| self.directory.write_segment(shard, builder).ok();
         let saved: Vec<Segment> = builders.into_iter().filter_map(write).collect();
         let lost = span
@@ -55,31 +56,32 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the number of entries that are no longer missing.
+    /// Fills a shard's missing ranges from another replica's export. Returns the number of Raft log
+    /// entries that are no longer missing.
     pub(super) fn import(&mut self, number: u32, import: &Import) -> io::Result<u64> {
         let shard = self.shared.shard(number);
         let mut expired = 0;
-        // A new replica lacks the log from its first entry on. What the peer's retention removed is
-        // not a loss.
+        // A new replica lacks events from the first log entry on. Treat the range that the peer's
+        // retention has removed as expired, not as missing.
         if let Some(gap) = shard.gaps().first()
             && gap.first == shard.floor.index + 1
             && gap.first <= import.floor.index
         {
-            let floor = Floor {
+            let floor = RetentionFloor {
                 index: gap.last.min(import.floor.index),
                 until_ms: gap.until_ms.min(import.floor.until_ms),
             };
             expired = floor.index - shard.floor.index;
             self.raise_floor(number, floor);
         }
-        let (entries, events) = self.fill(number, &import.runs)?;
+        let (entries, events) = self.fill_gaps(number, &import.runs)?;
         self.shared.counters.lock().imported += events;
         Ok(expired + entries)
     }
 
-    /// Writes the parts of `runs` that lie in gaps, and returns their numbers of entries and
-    /// events.
-    pub(super) fn fill(&mut self, shard: u32, runs: &[Run]) -> io::Result<(u64, u64)> {
+    /// Stores the parts of `runs` that fall in the shard's missing ranges. Returns the number of
+    /// log entries and of events stored.
+    pub(super) fn fill_gaps(&mut self, shard: u32, runs: &[EventRun]) -> io::Result<(u64, u64)> {
         let (mut entries, mut events) = (0, 0);
         for mut gap in self.shared.shard(shard).gaps() {
             let mut parts = Vec::new();

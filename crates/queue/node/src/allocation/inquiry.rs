@@ -27,11 +27,12 @@ pub(super) struct Inquiries {
 }
 
 impl Inquiries {
-    /// Starts an inquiry. `ask` sends the query and returns the number of nodes it went to.
+    /// Starts an inquiry. `send_question` sends the query and returns the number of nodes it went
+    /// to.
     pub(super) fn begin(
         &mut self,
         request: v1::WhyRequest,
-        ask: impl FnOnce(&v1::WhyQuestion) -> usize,
+        send_question: impl FnOnce(&v1::WhyQuestion) -> usize,
         answer: oneshot::Sender<v1::WhyResponse>,
         now: Instant,
     ) {
@@ -43,7 +44,7 @@ impl Inquiries {
         let inquiry = Inquiry {
             until: now + RESPONSE_TIMEOUT,
             response: v1::WhyResponse {
-                silent_nodes: ask(&question) as u32,
+                silent_nodes: send_question(&question) as u32,
                 ..Default::default()
             },
             destinations: BTreeSet::new(),
@@ -69,7 +70,7 @@ impl Inquiries {
             }
         }
         if let Some(names) = explanation.names.take() {
-            merge(response.names.get_or_insert_default(), names);
+            merge_known_names(response.names.get_or_insert_default(), names);
         }
         response.silent_nodes = response.silent_nodes.saturating_sub(1);
         response.nodes.push(explanation);
@@ -87,8 +88,9 @@ impl Inquiries {
     }
 }
 
-/// Pools may have different smart hosts, so a name counts if any node knows it.
-fn merge(all: &mut v1::KnownNames, more: v1::KnownNames) {
+/// Merges one delivery node's known tenant, class, provider and smart host names into `all`. Pools
+/// may have different smart hosts, so a name counts if any node knows it.
+fn merge_known_names(all: &mut v1::KnownNames, more: v1::KnownNames) {
     all.uses_mx |= more.uses_mx;
     for (list, more) in [
         (&mut all.tenants, more.tenants),

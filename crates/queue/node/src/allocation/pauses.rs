@@ -31,8 +31,9 @@ pub(crate) enum PauseError {
 
 /// Returns all stored pauses, including those that expired since the last write.
 pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
-    let held = all.documents().get(PAUSES_KEY);
-    let stored = held.and_then(|held| v1::ManualPauses::decode(&*held.document.body).ok());
+    let stored_document = all.documents().get(PAUSES_KEY);
+    let stored = stored_document
+        .and_then(|stored_document| v1::ManualPauses::decode(&*stored_document.document.body).ok());
     stored.unwrap_or_default().pauses
 }
 
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn pause_is_replaced_expires_and_resumes() {
         let (mut all, mut revision) = (Configuration::default(), 0);
-        let mut ask = |provider: &str, for_ms, resume, now_ms| {
+        let mut send_request = |provider: &str, for_ms, resume, now_ms| {
             let pause = Some(v1::ManualPause {
                 provider: provider.into(),
                 ..Default::default()
@@ -127,20 +128,24 @@ mod tests {
             let ends: Vec<u64> = pauses.iter().map(|pause| pause.until_ms).collect();
             Ok::<_, PauseError>((is_changed, ends))
         };
-        assert_eq!(ask("gmail", 10, false, 100), Ok((true, vec![110])));
-        assert_eq!(ask("gmail", 50, false, 100), Ok((true, vec![150])));
-        assert_eq!(ask("yahoo", 0, false, 100), Ok((true, vec![150, 0])));
-        assert_eq!(ask("gmail", 0, true, 150), Ok((false, vec![0])));
-        assert_eq!(ask("yahoo", 0, true, 150), Ok((true, vec![])));
+        assert_eq!(send_request("gmail", 10, false, 100), Ok((true, vec![110])));
+        assert_eq!(send_request("gmail", 50, false, 100), Ok((true, vec![150])));
+        assert_eq!(
+            send_request("yahoo", 0, false, 100),
+            Ok((true, vec![150, 0]))
+        );
+        assert_eq!(send_request("gmail", 0, true, 150), Ok((false, vec![0])));
+        assert_eq!(send_request("yahoo", 0, true, 150), Ok((true, vec![])));
         assert!(
-            ask("", 0, false, 150)
+            send_request("", 0, false, 150)
                 .unwrap_err()
                 .to_string()
                 .contains("names no mail")
         );
-        (0..PAUSES_MAX).for_each(|n| assert!(ask(&format!("p{n}"), 0, false, 150).is_ok()));
+        (0..PAUSES_MAX)
+            .for_each(|n| assert!(send_request(&format!("p{n}"), 0, false, 150).is_ok()));
         assert!(
-            ask("one-more", 0, false, 150)
+            send_request("one-more", 0, false, 150)
                 .unwrap_err()
                 .to_string()
                 .contains("no room")

@@ -10,7 +10,7 @@ use replica::state::RecordScan;
 use replica::wire::log::record_to_wire;
 use tokio::sync::{broadcast, oneshot};
 
-/// The keys that the entry with this index added and removed.
+/// A Raft log index, and the record keys that the entry at that index added and removed.
 pub type RecordsChanged = (u64, Arc<RecordChanges>);
 
 /// A leader's clock at the time of a read.
@@ -18,13 +18,14 @@ pub type RecordsChanged = (u64, Arc<RecordChanges>);
 pub struct RecordClock {
     /// Cluster time.
     pub time: Timestamp,
-    /// Its offset from wall time.
+    /// The offset of cluster time from wall time.
     pub offset: ClockOffset,
 }
 
 impl RecordClock {
-    /// A record as clients get it, with its expiry in wall time; `None` if it has expired.
-    pub fn present(self, key: Bytes, record: &Record) -> Option<v1::Record> {
+    /// Converts a stored record to its wire form, with the expiry in wall time. Returns `None` if
+    /// the record has expired.
+    pub fn to_wire_if_live(self, key: Bytes, record: &Record) -> Option<v1::Record> {
         record.is_live(self.time).then(|| v1::Record {
             expires_ms: record.expires.map_or(0, |at| self.offset.to_wall(at)),
             ..record_to_wire(key, record)
@@ -39,11 +40,12 @@ pub enum RecordsCall {
     Write(RecordBatch, u64, oneshot::Sender<v1::WriteRecordsResponse>),
     /// Look up keys.
     Get(Vec<Bytes>, oneshot::Sender<Vec<v1::Record>>),
-    /// Prepare a page. It comes with the index of the last applied entry and the cluster time.
+    /// Prepare a scan for one page of records. The response also holds the index of the last
+    /// applied entry and the cluster time.
     Scan(
         v1::ListRecordsRequest,
         oneshot::Sender<(RecordScan, u64, RecordClock)>,
     ),
-    /// Send all further changes, for as long as this node leads.
+    /// Subscribe to all further record changes, for as long as this node leads the shard.
     Subscribe(oneshot::Sender<broadcast::Receiver<RecordsChanged>>),
 }

@@ -11,7 +11,8 @@ pub struct AppendReply {
     pub request: u64,
     /// The stream's response channel.
     pub to: mpsc::UnboundedSender<v1::AppendAnswer>,
-    /// The request's share of the node's admission byte limit. `None` once answered.
+    /// The semaphore permit that counts this request's bytes against the node's admission limit.
+    /// `None` once answered.
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -29,7 +30,7 @@ impl AppendReply {
         self.send_with(outcome, String::new(), String::new());
     }
 
-    /// Answers with the leader's address or a text.
+    /// Sends the response, including the leader's address for a redirect or an error text.
     pub fn send_with(mut self, outcome: v1::AppendOutcome, leader_address: String, text: String) {
         self.answer(outcome, leader_address, text);
     }

@@ -1,5 +1,5 @@
-//! Fills this node's gaps from other nodes. Snapshots carry no events, so a new replica gets its
-//! history this way too.
+//! Fills gaps in this node's event history from other nodes. Raft snapshots carry no events, so a
+//! new replica also gets its history this way.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,13 +12,14 @@ use crate::history_service::handle::History;
 use crate::history_service::peers::{Peer, Peers};
 
 /// Initial backoff after a round that left gaps. It doubles while the gaps stay the same.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// Maximum backoff. Retries continue because a returning node may have events that all others lack.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 type Gaps = Vec<(u32, RangeInclusive<u64>)>;
 
-/// The gaps that the last round tried to fill, and when to try them again.
+/// State for copying missing history events from peers: the ranges tried in the last round, and
+/// when to retry them.
 #[derive(Default)]
 pub struct Backfill {
     tried: Gaps,
@@ -27,10 +28,10 @@ pub struct Backfill {
 }
 
 impl Backfill {
-    /// Asks every peer for every gap, if a round is due.
+    /// Requests every range of missing events from every peer, unless the backoff is still running.
     pub async fn run(&mut self, history: &History, peers: &Peers) {
         let wanted = gaps(history);
-        if history.offered.swap(false, Relaxed) || wanted != self.tried {
+        if history.handover_pending.swap(false, Relaxed) || wanted != self.tried {
             *self = Backfill {
                 tried: wanted,
                 ..Backfill::default()
@@ -62,7 +63,7 @@ impl Backfill {
                 }
             }
         }
-        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.pause = (self.pause * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
         self.due = Some(Instant::now() + self.pause);
     }
 }
@@ -72,8 +73,8 @@ fn gaps(history: &History) -> Gaps {
         return Gaps::new();
     };
     let hosted = history.hosted().clone();
-    let of = |shard: u32| store.gaps(shard).into_iter().map(move |gap| (shard, gap));
-    hosted.into_iter().flat_map(of).collect()
+    let shard_gaps = |shard: u32| store.gaps(shard).into_iter().map(move |gap| (shard, gap));
+    hosted.into_iter().flat_map(shard_gaps).collect()
 }
 
 /// Fills one gap from a peer. Returns the number of entries recovered.
@@ -92,7 +93,8 @@ async fn fill(
             .export(v1::ExportEventsRequest { shard, entries })
             .await?
             .into_inner();
-        // Before the import: afterwards the peer may consider its history handed over, and leave.
+        // Record the peer's history start before importing. After the import, the peer may consider
+        // its history handed over and leave the cluster.
         history.start.raise(shard, export.start_index);
         let events = export.events;
         if !events.is_empty() {

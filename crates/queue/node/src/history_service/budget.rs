@@ -7,18 +7,18 @@ use metrics::{counter, gauge};
 
 use crate::history_service::handle::{History, HistorySettings};
 
-/// The history leaves this share of the disk free for mail, so that it has shrunk before a burst is
-/// refused.
+/// Percentage of the disk that the event history leaves free for mail, so that the history shrinks
+/// before a burst of mail is rejected.
 const MARGIN_PERCENT: u64 = 5;
 /// Maximum free-space margin in bytes: seconds of mail at any disk's write rate.
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
-/// Granularity of the budget in bytes, so that it does not change with every message. One step is
-/// kept even on a full disk.
+/// Granularity in bytes of the history's disk budget, so that the budget does not change with every
+/// message. The history may keep this much even on a full disk.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// Capacity and free space of the queue's disk, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Disk {
+pub struct DiskSpace {
     /// Total size, or 0 if not yet known.
     pub limit: u64,
     /// Bytes that can be written before mail is rejected.
@@ -26,7 +26,7 @@ pub struct Disk {
 }
 
 /// Computes the retention limits. `used` is the history's size in bytes when the disk was measured.
-fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retention {
+fn retention(settings: Option<HistorySettings>, disk: DiskSpace, used: u64) -> Retention {
     let (days, percent) = settings.map_or((u32::MAX, 100), |it| {
         (it.days, it.max_share_percent.min(100))
     });
@@ -45,9 +45,9 @@ fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retent
 }
 
 impl History {
-    /// Applies the settings and updates the metrics. `previous` is the last result of this
-    /// function.
-    pub(crate) fn apply_budget(&self, disk: Disk, previous: Statistics) -> Statistics {
+    /// Updates the history's retention limits from the settings and free disk space, and updates
+    /// the metrics. `previous` is the result of the last call.
+    pub(crate) fn apply_budget(&self, disk: DiskSpace, previous: Statistics) -> Statistics {
         let Ok(store) = self.store() else {
             return previous;
         };
@@ -61,13 +61,15 @@ impl History {
         );
         if limits.days == 0 {
             for shard in store.shards() {
-                self.omit(shard, store.last_index(shard));
+                self.record_skipped_while_disabled(shard, store.last_index(shard));
             }
         }
         store.set_retention(limits);
-        self.on.store(limits.days > 0, Ordering::Release);
+        self.enabled.store(limits.days > 0, Ordering::Release);
 
-        let more = |of: fn(&Statistics) -> u64| of(&now).saturating_sub(of(&previous));
+        let more = |read_counter: fn(&Statistics) -> u64| {
+            read_counter(&now).saturating_sub(read_counter(&previous))
+        };
         counter!("postroad_events_written_total").increment(more(|it| it.appended));
         counter!("postroad_events_backfilled_total").increment(more(|it| it.imported));
         counter!("postroad_events_lost_total", "cause" => "overflow")
@@ -100,7 +102,7 @@ mod tests {
             max_share_percent: 15,
         });
         let mib = |settings, room: u64, used: u64| {
-            let disk = Disk {
+            let disk = DiskSpace {
                 limit: 1_000 << 20,
                 available: room << 20,
             };

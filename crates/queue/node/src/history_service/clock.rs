@@ -5,18 +5,20 @@ use std::time::{Duration, Instant};
 
 /// Largest forward clock jump that is trusted immediately. The queue uses the same limit for its
 /// own expiries.
-const STEP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+const TRUSTED_JUMP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// How long the node must run after a larger jump before it is trusted.
 const JUMP_GRACE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub struct RetentionClock {
-    /// The last time that was trusted, and when that was; 0 if there is none.
+    /// The last trusted wall time in Unix milliseconds (0 if there is none), and the instant at
+    /// which it was read.
     trusted: (u64, Instant),
     is_jump_pending: bool,
 }
 
 impl RetentionClock {
-    /// `last_ms`: the time that the node's replicas had reached, or 0.
+    /// Creates the clock. `last_ms` is the latest time that the node's replicas had reached, in
+    /// Unix milliseconds, or 0 if unknown.
     pub fn new(last_ms: u64, now: Instant) -> Self {
         Self {
             trusted: (last_ms, now),
@@ -28,7 +30,10 @@ impl RetentionClock {
         let (trusted_ms, at) = self.trusted;
         let elapsed = now.saturating_duration_since(at);
         let expected_ms = trusted_ms + elapsed.as_millis() as u64;
-        if trusted_ms == 0 || wall_ms <= expected_ms + STEP_MAX_MS || elapsed >= JUMP_GRACE_PERIOD {
+        if trusted_ms == 0
+            || wall_ms <= expected_ms + TRUSTED_JUMP_MAX_MS
+            || elapsed >= JUMP_GRACE_PERIOD
+        {
             (self.trusted, self.is_jump_pending) = ((wall_ms, now), false);
             return wall_ms;
         }
@@ -47,14 +52,14 @@ impl RetentionClock {
 mod tests {
     use super::*;
 
-    const T: u64 = 1_760_000_000_000;
+    const START_MS: u64 = 1_760_000_000_000;
     const HOUR_MS: u64 = 3_600_000;
-    const AHEAD: u64 = T + 720 * HOUR_MS;
+    const AHEAD: u64 = START_MS + 720 * HOUR_MS;
 
     #[test]
     fn a_large_jump_counts_only_after_a_day() {
         let start = Instant::now();
-        let mut clock = RetentionClock::new(T, start);
+        let mut clock = RetentionClock::new(START_MS, start);
         let mut read = |wall_ms, hours: u64| {
             let elapsed_ms = hours * HOUR_MS;
             clock.time_ms(
@@ -62,11 +67,14 @@ mod tests {
                 start + Duration::from_millis(elapsed_ms),
             ) - elapsed_ms
         };
-        assert_eq!(read(AHEAD, 0), T, "a start with a wrong clock");
-        assert_eq!(read(T + HOUR_MS, 1), T + HOUR_MS, "corrected");
-        assert_eq!(read(AHEAD, 2), T + HOUR_MS, "a jump while it runs");
-        assert_eq!(read(AHEAD, 24), T + HOUR_MS);
+        assert_eq!(read(AHEAD, 0), START_MS, "a start with a wrong clock");
+        assert_eq!(read(START_MS + HOUR_MS, 1), START_MS + HOUR_MS, "corrected");
+        assert_eq!(read(AHEAD, 2), START_MS + HOUR_MS, "a jump while it runs");
+        assert_eq!(read(AHEAD, 24), START_MS + HOUR_MS);
         assert_eq!(read(AHEAD, 25), AHEAD);
-        assert_eq!(RetentionClock::new(0, start).time_ms(T, start), T);
+        assert_eq!(
+            RetentionClock::new(0, start).time_ms(START_MS, start),
+            START_MS
+        );
     }
 }

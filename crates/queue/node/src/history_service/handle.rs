@@ -1,4 +1,4 @@
-//! The history as the threads of a queue node use it.
+//! The handle through which a queue node's threads use the mail event history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -32,9 +32,9 @@ pub const READERS_MAX: usize = 16_384;
 /// How much history a cluster keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HistorySettings {
-    /// Days; 0 turns the history off.
+    /// Number of days to keep events. 0 disables the history.
     pub days: u32,
-    /// The largest share of the queue's disk, percent.
+    /// Maximum percentage of the queue's disk that the history may use.
     pub max_share_percent: u32,
 }
 
@@ -71,25 +71,27 @@ enum StoreUnavailable {
     Stopping,
 }
 
-/// The history of one queue node. Only the methods that say so block.
+/// The mail event history of one queue node. Methods do not block unless their documentation states
+/// so.
 pub struct History {
     /// The store, or why there is none.
     store: Mutex<Result<Arc<Store>, StoreUnavailable>>,
-    /// The shards of which this node has a replica. The store also has those that are being handed
-    /// over.
+    /// The shards of which this node has a replica. The store may also hold the history of former
+    /// replicas until other nodes have copied it.
     hosted: Mutex<BTreeSet<u32>>,
     pub(crate) config: HistoryConfig,
     /// Whether the history is enabled. Updated only after the store's retention, because a disabled
     /// store drops events.
-    pub(crate) on: AtomicBool,
+    pub(crate) enabled: AtomicBool,
     pub(crate) start: HistoryStart,
-    /// The time that the replicas had reached when the node started, or 0.
+    /// The latest time that the node's replicas had reached at startup, in Unix milliseconds, or 0
+    /// if unknown.
     pub(crate) last_ms: u64,
-    /// For each shard, changes when it has new events.
+    /// One watch channel per shard, notified when the shard has new events.
     pub(crate) changes: Vec<watch::Sender<()>>,
-    /// Set when another node is waiting to hand over its history, so that backfill skips its
-    /// backoff.
-    pub(crate) offered: AtomicBool,
+    /// Set when another node is waiting for this node to copy its history, so that the next copy
+    /// attempt skips its backoff.
+    pub(crate) handover_pending: AtomicBool,
     pub(crate) searches: Arc<Semaphore>,
     pub(crate) cursors: Arc<Semaphore>,
     pub(crate) readers: Semaphore,
@@ -127,28 +129,28 @@ impl History {
             .borrow()
             .is_none_or(|settings| settings.days > 0);
         let history = History {
-            on: AtomicBool::new(on),
+            enabled: AtomicBool::new(on),
             store: Mutex::new(store),
             hosted: Mutex::default(),
             config,
             start: HistoryStart::load(data, shards, applied),
             last_ms,
             changes,
-            offered: AtomicBool::new(false),
+            handover_pending: AtomicBool::new(false),
             searches: Arc::new(Semaphore::new(SEARCH_THREADS)),
             cursors: Arc::new(Semaphore::new(CURSOR_THREADS)),
             readers: Semaphore::new(READERS_MAX),
         };
         history.start.save();
         for (shard, index) in applied {
-            history.host(*shard, *index);
+            history.register_replica(*shard, *index);
         }
         Arc::new(history)
     }
 
     /// Registers a local replica that continues after entry `applied`. Events missing up to there
     /// become a gap.
-    pub fn host(&self, shard: u32, applied: u64) {
+    pub fn register_replica(&self, shard: u32, applied: u64) {
         self.hosted().insert(shard);
         if let Ok(store) = self.store() {
             store.skip_to(shard, applied);
@@ -156,7 +158,7 @@ impl History {
     }
 
     /// Unregisters a removed replica. The shard's history is kept until the other replicas have it.
-    pub fn retire(&self, shard: u32) {
+    pub fn unregister_replica(&self, shard: u32) {
         self.hosted().remove(&shard);
     }
 
@@ -168,8 +170,8 @@ impl History {
     }
 
     /// Whether events are kept.
-    pub fn is_on(&self) -> bool {
-        self.on.load(Ordering::Acquire)
+    pub fn is_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Acquire)
     }
 
     /// Records all events of these entries.
@@ -182,11 +184,11 @@ impl History {
     }
 
     /// Records that the entries up to `index` were applied while the history was disabled.
-    pub fn omit(&self, shard: u32, index: u64) {
+    pub fn record_skipped_while_disabled(&self, shard: u32, index: u64) {
         self.start.raise(shard, index);
     }
 
-    /// Passes on the events that [`HistoryConfig::bounces`] wants.
+    /// Forwards unknown-recipient bounce events to the [`HistoryConfig::bounces`] channel.
     pub fn forward_bounces(&self, events: &[Event]) {
         let Some(bounces) = &self.config.bounces else {
             return;
@@ -204,7 +206,7 @@ impl History {
     /// Makes recorded events durable. Call it before a metadata flush: only later entries are
     /// applied again after a crash. Blocking, for a second at most.
     pub fn sync(&self) {
-        if self.is_on() && self.store().is_ok_and(|store| !store.sync(SYNC_TIMEOUT)) {
+        if self.is_enabled() && self.store().is_ok_and(|store| !store.sync(SYNC_TIMEOUT)) {
             metrics::counter!("postroad_history_sync_failures_total").increment(1);
         }
     }
@@ -225,7 +227,8 @@ impl History {
         Arc::into_inner(store).is_some()
     }
 
-    /// The result must not be held across an `await`, because [`History::close`] waits for it.
+    /// Returns the history store, or `Unavailable` if there is none. The result must not be held
+    /// across an `await`, because [`History::close`] waits for it.
     pub(crate) fn store(&self) -> Result<Arc<Store>, Status> {
         match &*self.store.lock() {
             Ok(store) => Ok(store.clone()),
@@ -252,7 +255,8 @@ impl History {
         };
         let store = self.store()?;
         let done = tokio::task::spawn_blocking(move || {
-            // The work goes on if the caller leaves, so the permit stays with it.
+            // The blocking work continues even if the caller is cancelled, so it must hold the
+            // semaphore permit itself.
             let _permit = permit;
             work(&store)
         });

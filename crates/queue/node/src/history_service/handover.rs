@@ -17,7 +17,8 @@ use crate::history_service::peers::Peers;
 /// that a node can always leave.
 const STALL_MAX: Duration = Duration::from_secs(300);
 
-/// State of a history handover: the peers' last known gaps, and since when they are unchanged.
+/// Tracks other replicas copying the event history of this node's removed replicas: their last
+/// known missing ranges, and since when those are unchanged.
 #[derive(Default)]
 pub struct Handover {
     gaps: Vec<v1::EntryRange>,
@@ -35,7 +36,7 @@ impl Handover {
             self.since = None;
             return;
         }
-        let (copies, keeps_none) = survey(peers).await;
+        let (copies, keeps_none) = query_peer_coverage(peers).await;
         let mut gaps: Vec<_> = copies.iter().flat_map(|copy| copy.gaps.clone()).collect();
         gaps.sort_by_key(|gap| (gap.first, gap.last));
         if gaps != self.gaps {
@@ -46,7 +47,7 @@ impl Handover {
             let missing = missing(&copies, shard);
             let needed = match missing.is_empty() {
                 true => !keeps_none,
-                false => has_any(history, shard, missing).await,
+                false => has_events_in_ranges(history, shard, missing).await,
             };
             if needed && !stalled {
                 continue;
@@ -68,8 +69,9 @@ impl Handover {
     }
 }
 
-/// The replicas on the nodes that answer, and whether some node keeps no history at all.
-async fn survey(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
+/// Queries all peers for their history coverage. Returns the coverage of each replica on the nodes
+/// that respond, and whether any node keeps no history at all.
+async fn query_peer_coverage(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
     let mut calls = JoinSet::new();
     for (_, mut peer) in peers.all() {
         calls.spawn(async move { peer.coverage(v1::CoverageRequest {}).await });
@@ -103,7 +105,7 @@ fn missing(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
     missing
 }
 
-async fn has_any(history: &History, shard: u32, ranges: Vec<v1::EntryRange>) -> bool {
+async fn has_events_in_ranges(history: &History, shard: u32, ranges: Vec<v1::EntryRange>) -> bool {
     let found = history.query(&history.cursors, move |store| {
         for range in ranges {
             if !store

@@ -1,24 +1,24 @@
-//! The history as part of a queue node: it records events, answers queries, and keeps the copies of
-//! replicas complete.
+//! The mail event history as part of a queue node: it records events, answers queries, and keeps
+//! each replica's copy complete.
 //!
-//! * `handle`: what the node's threads call; `start`: where each shard's history begins.
-//! * `service`: the gRPC service History.
-//! * `budget`: retention, the share of the disk, and metrics; `clock`: the time by which events
+//! * `handle`: the API for the node's threads; `start`: where each shard's history begins.
+//! * `service`: the History gRPC service.
+//! * `budget`: retention, the disk space limit, and metrics; `clock`: the time by which events
 //!   expire.
-//! * `backfill`: fills gaps from other nodes; `handover`: keeps a former replica's history until
-//!   the others have it.
+//! * `backfill`: copies missing events from other nodes; `handover`: keeps a removed replica's
+//!   history until the other replicas have it.
 //!
-//! Mail never waits for any of this, and no failure here stops the node.
+//! Mail never waits for the history, and no failure here stops the node.
 
 mod backfill;
 mod budget;
 mod clock;
 mod handle;
 mod handover;
+mod maintenance;
 mod peers;
 mod service;
 mod start;
-mod upkeep;
 
-pub use budget::Disk;
+pub use budget::DiskSpace;
 pub use handle::{History, HistoryConfig, HistorySettings};

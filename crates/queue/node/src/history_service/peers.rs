@@ -1,4 +1,4 @@
-//! Connections to the service History of the other queue nodes.
+//! Connections to the History service of the other queue nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A client for every other node, with the node's id. It connects when it is first used.
+    /// Returns a History client for every other node, with the node's ID. Each client connects on
+    /// first use.
     pub fn all(&self) -> Vec<(u64, Peer)> {
         let nodes = self.topology.borrow().nodes.clone();
         let connect = |node: v1::NodeAddress| {

@@ -1,4 +1,4 @@
-//! The gRPC service History.
+//! The History gRPC service.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,21 +18,21 @@ use crate::history_service::handle::{History, READERS_MAX};
 /// Maximum request size in bytes. A filter holds only a few addresses and names, and waiting reads
 /// keep theirs in memory.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
-/// A waiting read looks for events no more often than this, so that a filter that seldom matches
-/// costs little.
+/// Minimum interval between checks for new events in a long-polling read, so that a filter that
+/// rarely matches costs little.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 type Answer<T> = Result<Response<T>, Status>;
 
 impl History {
-    /// The service, for the node's client port.
+    /// Returns the History gRPC service, to be served on the node's client port.
     pub fn service(self: Arc<Self>) -> history_server::HistoryServer<History> {
         history_server::HistoryServer::from_arc(self).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// Checks that this node can answer for these shards.
-    fn check(&self, shards: &[u32]) -> Result<(), Status> {
-        if !self.is_on() {
+    fn check_shards_available(&self, shards: &[u32]) -> Result<(), Status> {
+        if !self.is_enabled() {
             return Err(Status::failed_precondition(
                 "the history is turned off; set spec.events.days of the RelayCluster above 0",
             ));
@@ -83,14 +83,18 @@ impl History {
     }
 }
 
-/// Checks the caller's right. Returns the request, and the tenant that the caller is confined to.
+/// Checks that the caller may read the history. Returns the request, and the tenant that the caller
+/// is restricted to, if any.
 fn authorize<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
     require(&request, Permission::History)?;
     let tenant = tenant_scope(&request);
     Ok((request.into_inner(), tenant))
 }
 
-fn scoped(filter: Option<v1::EventFilter>, tenant: Option<String>) -> Result<Filter, Status> {
+fn filter_for_tenant(
+    filter: Option<v1::EventFilter>,
+    tenant: Option<String>,
+) -> Result<Filter, Status> {
     let mut filter =
         Filter::try_from(filter.unwrap_or_default()).map_err(Status::invalid_argument)?;
     filter.tenant = tenant.or(filter.tenant);
@@ -105,14 +109,15 @@ impl history_server::History for History {
     ) -> Answer<v1::FindEventsResponse> {
         let (request, tenant) = authorize(request)?;
         let (shards, limit) = (request.shards, request.limit as usize);
-        let filter = scoped(request.filter, tenant)?;
-        self.check(&shards)?;
+        let filter = filter_for_tenant(request.filter, tenant)?;
+        self.check_shards_available(&shards)?;
         if limit > HISTORY_EVENTS_MAX {
             return Err(Status::invalid_argument(format!(
                 "a search returns at most {HISTORY_EVENTS_MAX} events; lower the limit and narrow the time span"
             )));
         }
-        // Each shard may have one gap that is not shown.
+        // Fetch one extra result per shard, because each shard may have one gap marker (before the
+        // start of its history) that is filtered out.
         let wanted = limit + self.changes.len();
         let found = self
             .query(&self.searches, move |store| {
@@ -129,7 +134,7 @@ impl history_server::History for History {
         request: Request<v1::ReadEventsRequest>,
     ) -> Answer<v1::ReadEventsResponse> {
         let (request, tenant) = authorize(request)?;
-        let filter = scoped(request.filter, tenant)?;
+        let filter = filter_for_tenant(request.filter, tenant)?;
         let mut after = EventId::from(request.after.unwrap_or_default());
         let limit = (request.limit as usize).clamp(1, HISTORY_EVENTS_MAX);
         let deadline =
@@ -142,7 +147,7 @@ impl history_server::History for History {
             ))
         })?;
         loop {
-            self.check(needed.as_slice())?;
+            self.check_shards_available(needed.as_slice())?;
             let (began, filter) = (Instant::now(), filter.clone());
             let page = self
                 .query(&self.cursors, move |store| {
@@ -165,7 +170,7 @@ impl history_server::History for History {
 
     async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> Answer<v1::EventId> {
         let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize(request)?;
-        self.check(&[shard])?;
+        self.check_shards_available(&[shard])?;
         let cursor = self
             .query(&self.cursors, move |store| store.seek(shard, time_ms))
             .await?;
@@ -177,7 +182,7 @@ impl history_server::History for History {
         let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         query.tenant = tenant.or(query.tenant);
-        if query.by.len() > Dimension::ALL.len() {
+        if query.group_by.len() > Dimension::ALL.len() {
             return Err(Status::invalid_argument(
                 "the report repeats a column; name each column once",
             ));
@@ -189,7 +194,7 @@ impl history_server::History for History {
                 index: request.part_index,
             },
         );
-        self.check(&shards)?;
+        self.check_shards_available(&shards)?;
         let mut table = self
             .query(&self.searches, move |store| {
                 store.report_part(&shards, &query, part)
@@ -209,9 +214,9 @@ impl history_server::History for History {
         request: Request<v1::CoverageRequest>,
     ) -> Answer<v1::CoverageResponse> {
         if require(&request, Permission::History)?.role == Role::Queue {
-            self.offered.store(true, Relaxed);
+            self.handover_pending.store(true, Relaxed);
         }
-        self.check(&[])?;
+        self.check_shards_available(&[])?;
         let (store, hosted) = (self.store()?, self.hosted().clone());
         let shards = hosted.into_iter().map(|shard| v1::ShardCoverage {
             shard,

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// For each shard the last entry before its history. The file has one number in each line, and
-/// their CRC-32C in the first.
+/// For each shard, the index of the last Raft log entry before its event history begins. Stored in
+/// a file with a CRC-32C on the first line, followed by one index per line.
 pub struct HistoryStart {
     path: PathBuf,
     indexes: Vec<AtomicU64>,
@@ -28,7 +28,7 @@ impl HistoryStart {
         let is_new = text
             .as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        let numbers = text.as_deref().ok().and_then(checked);
+        let numbers = text.as_deref().ok().and_then(verify_checksum);
         if numbers.is_none() && !is_new {
             tracing::warn!(
                 path = %path.display(),
@@ -107,8 +107,9 @@ fn checksum(numbers: &str) -> String {
     format!("{:08x}", crc32c::crc32c(numbers.as_bytes()))
 }
 
-/// The lines of a file that follow its checksum, if that is right.
-fn checked(text: &str) -> Option<&str> {
+/// Verifies the checksum on the first line of `text` and returns the remaining lines, or `None` on
+/// a mismatch.
+fn verify_checksum(text: &str) -> Option<&str> {
     let (sum, numbers) = text.split_once('\n')?;
     (sum == checksum(numbers)).then_some(numbers)
 }
@@ -133,7 +134,7 @@ mod tests {
             damaged[at] ^= 1;
             fs::write(&path, damaged).unwrap();
             assert_eq!(load(), [0, 0], "octet {at}");
-            assert!(checked(&fs::read_to_string(&path).unwrap()).is_some());
+            assert!(verify_checksum(&fs::read_to_string(&path).unwrap()).is_some());
         }
     }
 }

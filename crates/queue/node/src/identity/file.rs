@@ -19,7 +19,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
-    /// Another process uses it.
+    /// Another process has locked the data directory.
     #[error("{} is in use by another process; stop that one, or give this one a directory of its own", .0.display())]
     InUse(PathBuf),
     /// The file exists but is corrupt.
@@ -31,7 +31,7 @@ pub enum DirError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// How the file is corrupt.
         what: IdentityDamage,
     },
     /// An I/O operation failed.
@@ -76,14 +76,14 @@ pub enum IdentityDamage {
     Incarnation(String),
 }
 
-/// The lock on a data directory; it is given back when this is dropped or the process dies.
+/// An exclusive lock on a data directory. It is released when dropped or when the process exits.
 #[derive(Debug)]
 pub struct Lock {
     _file: fs::File,
 }
 
 impl Lock {
-    /// Locks a directory, which is made when it does not exist.
+    /// Locks a data directory, creating it if it does not exist.
     pub fn acquire(dir: &Path) -> Result<Self, DirError> {
         let path = dir.join("LOCK");
         let io = |source| DirError::Io {
@@ -97,18 +97,18 @@ impl Lock {
             .write(true)
             .open(&path)
             .map_err(io)?;
-        Self::on(dir, file)
+        Self::try_lock_file(dir, file)
     }
 
-    /// Locks a directory that is only read, perhaps on a file system that is read-only since it met
-    /// an error.
+    /// Locks a data directory without writing to it. Works on a file system that was remounted
+    /// read-only after an error.
     pub fn acquire_read_only(dir: &Path) -> Result<Self, DirError> {
         let path = dir.join("LOCK");
         let file = fs::File::open(&path).map_err(|source| DirError::Io { path, source })?;
-        Self::on(dir, file)
+        Self::try_lock_file(dir, file)
     }
 
-    fn on(dir: &Path, file: fs::File) -> Result<Self, DirError> {
+    fn try_lock_file(dir: &Path, file: fs::File) -> Result<Self, DirError> {
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => Err(DirError::InUse(dir.to_owned())),
@@ -121,8 +121,8 @@ impl Lock {
 }
 
 impl Identity {
-    /// Reads the identity of a data directory; None when the directory has none, which is a new
-    /// one.
+    /// Reads the identity of a data directory. Returns `None` if the directory is new and has no
+    /// identity file.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DirError> {
         let path = dir.join(NAME);
         let io = |source| DirError::Io {
@@ -148,13 +148,13 @@ impl Identity {
     /// Writes the identity so that a crash leaves either the old one or this one, and returns when
     /// it is durable.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DirError> {
-        replace(disk, dir, NAME, print(self).as_bytes())
+        replace_file_atomically(disk, dir, NAME, serialize(self).as_bytes())
     }
 }
 
 /// Writes a whole file so that a crash leaves either the old one or the new one, and returns when
 /// it is durable.
-pub(super) fn replace(
+pub(super) fn replace_file_atomically(
     disk: &dyn Disk,
     dir: &Path,
     name: &str,
@@ -176,7 +176,7 @@ pub(super) fn replace(
     write().map_err(|source| DirError::Io { path, source })
 }
 
-fn print(identity: &Identity) -> String {
+fn serialize(identity: &Identity) -> String {
     let state = match identity.state {
         StoreState::Starting => "starting",
         StoreState::Joining => "joining",
@@ -186,7 +186,7 @@ fn print(identity: &Identity) -> String {
         "{FIRST_LINE}\ncluster {}\nnode {}\nincarnation {:032x}\nstate {state}\nshards {}\n",
         identity.cluster, identity.node, identity.incarnation, identity.shards
     );
-    for (node, incarnation) in &identity.known {
+    for (node, incarnation) in &identity.peer_incarnations {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "peer {node} {incarnation:032x}");
     }
@@ -248,7 +248,7 @@ fn parse(text: &str) -> Result<Identity, IdentityDamage> {
         incarnation,
         state,
         shards,
-        known,
+        peer_incarnations: known,
     })
 }
 
@@ -258,13 +258,13 @@ fn hex(text: &str) -> Result<u128, IdentityDamage> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ClusterId, Contact};
+    use super::super::{ClusterId, IncarnationCheck};
     use super::*;
     use wal::SimDisk;
 
     fn identity() -> Identity {
         let mut identity = Identity::starting(ClusterId([0xab; 16]), 2, 0x1234, 16);
-        identity.known = BTreeMap::from([(1, 77), (3, u128::MAX)]);
+        identity.peer_incarnations = BTreeMap::from([(1, 77), (3, u128::MAX)]);
         identity
     }
 
@@ -274,14 +274,14 @@ mod tests {
             state: StoreState::Member,
             ..identity()
         };
-        assert_eq!(parse(&print(&member))?, member);
-        assert_eq!(parse(&print(&identity()))?, identity());
+        assert_eq!(parse(&serialize(&member))?, member);
+        assert_eq!(parse(&serialize(&identity()))?, identity());
         Ok(())
     }
 
     #[test]
     fn any_changed_byte_is_noticed() {
-        let text = print(&identity());
+        let text = serialize(&identity());
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
@@ -329,9 +329,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_on_another_disk_is_foreign() {
-        assert_eq!(identity().contact(1, 77), Contact::Known);
-        assert_eq!(identity().contact(1, 78), Contact::Foreign);
-        assert_eq!(identity().contact(4, 78), Contact::First);
+    fn peer_with_different_incarnation_is_detected() {
+        assert_eq!(identity().check_incarnation(1, 77), IncarnationCheck::Known);
+        assert_eq!(
+            identity().check_incarnation(1, 78),
+            IncarnationCheck::Mismatch
+        );
+        assert_eq!(identity().check_incarnation(4, 78), IncarnationCheck::First);
     }
 }

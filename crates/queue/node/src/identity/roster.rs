@@ -11,10 +11,10 @@ use queue::control::NodeRow;
 use replica::wire::control::{node_from_wire, node_to_wire};
 use wal::Disk;
 
-use super::file::{DirError, replace};
+use super::file::{DirError, replace_file_atomically};
 
 const NAME: &str = "NODES";
-/// More than the largest cluster needs, bytes.
+/// Maximum bytes read from the `NODES` file, which is more than the largest cluster needs.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The known nodes of the cluster.
@@ -22,7 +22,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub struct Roster {
     /// Nodes by ID. An all-zero incarnation means the node was added but has not reported yet.
     pub nodes: BTreeMap<u64, NodeRow>,
-    /// The highest id that was ever used.
+    /// The highest node ID that was ever used.
     pub highest: u64,
 }
 
@@ -61,7 +61,7 @@ impl Roster {
         };
         let body = row.encode_to_vec();
         let sum = crc32c::crc32c(&body).to_le_bytes();
-        replace(disk, dir, NAME, &[&sum[..], &body].concat())
+        replace_file_atomically(disk, dir, NAME, &[&sum[..], &body].concat())
     }
 }
 

@@ -11,20 +11,20 @@ use super::{ClusterId, Identity, StoreState};
 /// The identity and bootstrap settings that a node sends to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// Its cluster.
+    /// The sender's cluster ID.
     pub cluster: ClusterId,
-    /// Its node id.
+    /// The sender's node ID.
     pub node: u64,
-    /// The incarnation of its store.
+    /// The random ID of the sender's data directory.
     pub incarnation: u128,
-    /// Starting or member.
+    /// The sender's cluster membership state.
     pub state: StoreState,
-    /// The incarnations that it recorded; of the initial members, those it saw while it was
-    /// starting.
+    /// The peer incarnations (data directory IDs) that the sender has recorded, by node ID. For
+    /// initial members, these are the ones it saw during bootstrap.
     pub known: BTreeMap<u64, u128>,
-    /// `--shards`.
+    /// The sender's `--shards` argument.
     pub shards: u32,
-    /// `--replication-factor`.
+    /// The sender's `--replication-factor` argument.
     pub replication_factor: u32,
     /// `--initial-cluster` in canonical form: sorted by id, "id=host:port" joined by commas.
     pub initial_cluster: String,
@@ -42,7 +42,7 @@ impl Introduction {
             node: identity.node,
             incarnation: identity.incarnation,
             state: identity.state,
-            known: identity.known.clone(),
+            known: identity.peer_incarnations.clone(),
             shards: identity.shards,
             replication_factor,
             initial_cluster: initial_cluster.to_owned(),
@@ -52,33 +52,33 @@ impl Introduction {
 
 /// The next bootstrap step for a node with a new directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FirstStart {
+pub enum BootstrapStep {
     /// Keep polling these initial members.
     Wait {
-        /// Their node ids.
-        asking: Vec<u64>,
+        /// IDs of the initial members that have not responded yet.
+        pending_nodes: Vec<u64>,
     },
-    /// Write the identity as a member with these incarnations, durably; then take part.
+    /// Durably record this node as a member with these peer incarnations, then join the cluster.
     BecomeMember {
         /// The peer incarnations to record.
         known: BTreeMap<u64, u128>,
     },
-    /// Exit with this text.
+    /// Bootstrap cannot proceed. Exit with this error message.
     Refuse {
-        /// What happened, and what to do.
+        /// The error message, including how to fix the problem.
         text: String,
     },
 }
 
-/// Decides from what the other initial members have said so far. `initial` are the node ids of
-/// `--initial-cluster`.
-pub fn first_start(
+/// Decides the next bootstrap step from the introductions received so far from the other initial
+/// members. `initial` holds the node IDs of `--initial-cluster`.
+pub fn next_bootstrap_step(
     own: &Introduction,
     initial: &[u64],
-    heard: &BTreeMap<u64, Introduction>,
-) -> FirstStart {
+    introductions: &BTreeMap<u64, Introduction>,
+) -> BootstrapStep {
     if own.state == StoreState::Member {
-        return FirstStart::BecomeMember {
+        return BootstrapStep::BecomeMember {
             known: own.known.clone(),
         };
     }
@@ -88,25 +88,25 @@ pub fn first_start(
              --initial-cluster-state existing to join a running cluster",
             own.node
         );
-        return FirstStart::Refuse { text };
+        return BootstrapStep::Refuse { text };
     }
-    let mut asking = Vec::new();
+    let mut pending_nodes = Vec::new();
     let mut known = BTreeMap::new();
     for node in initial.iter().copied().filter(|node| *node != own.node) {
-        let Some(other) = heard.get(&node) else {
-            asking.push(node);
+        let Some(other) = introductions.get(&node) else {
+            pending_nodes.push(node);
             continue;
         };
-        if let Err(conflict) = may_start_with(own, node, other) {
+        if let Err(conflict) = check_bootstrap_peer(own, node, other) {
             let text = conflict.to_string();
-            return FirstStart::Refuse { text };
+            return BootstrapStep::Refuse { text };
         }
         known.insert(node, other.incarnation);
     }
-    if asking.is_empty() {
-        FirstStart::BecomeMember { known }
+    if pending_nodes.is_empty() {
+        BootstrapStep::BecomeMember { known }
     } else {
-        FirstStart::Wait { asking }
+        BootstrapStep::Wait { pending_nodes }
     }
 }
 
@@ -175,7 +175,7 @@ enum Conflict {
     },
 }
 
-fn may_start_with(
+fn check_bootstrap_peer(
     own: &Introduction,
     address_of: u64,
     other: &Introduction,
@@ -186,7 +186,7 @@ fn may_start_with(
             found: other.node,
         });
     }
-    same_arguments(own, other)?;
+    check_same_arguments(own, other)?;
     match (other.state, other.known.get(&own.node)) {
         (StoreState::Starting, _) => Ok(()),
         (StoreState::Joining, _) => Err(Conflict::PeerIsJoining(other.node)),
@@ -201,26 +201,26 @@ fn may_start_with(
 
 /// Checks a peer's introduction. Returns the reason if it is rejected; the peer then exits with
 /// that message.
-pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<String> {
-    let refused = if asking.cluster != own.cluster {
-        Err(other_cluster(own, asking))
-    } else if asking.node == own.node && asking.incarnation != own.incarnation {
+pub fn check_introduction(own: &Introduction, peer: &Introduction) -> Option<String> {
+    let refused = if peer.cluster != own.cluster {
+        Err(other_cluster(own, peer))
+    } else if peer.node == own.node && peer.incarnation != own.incarnation {
         Err(Conflict::DuplicateId(own.node))
     } else {
-        match (own.state, own.known.get(&asking.node)) {
-            (StoreState::Member, Some(recorded)) if *recorded != asking.incarnation => {
-                Err(Conflict::ReusedId(asking.node))
+        match (own.state, own.known.get(&peer.node)) {
+            (StoreState::Member, Some(recorded)) if *recorded != peer.incarnation => {
+                Err(Conflict::ReusedId(peer.node))
             }
             (StoreState::Member, None)
-                if asking.state == StoreState::Starting && asking.node != own.node =>
+                if peer.state == StoreState::Starting && peer.node != own.node =>
             {
-                Err(Conflict::BeganWithoutPeer(asking.node))
+                Err(Conflict::BeganWithoutPeer(peer.node))
             }
             // Members compare only the shard count. The replication factor can change after
             // bootstrap.
-            (StoreState::Member, _) => same_shards(own, asking),
-            (StoreState::Starting, _) if asking.state == StoreState::Starting => {
-                same_arguments(own, asking)
+            (StoreState::Member, _) => check_same_shard_count(own, peer),
+            (StoreState::Starting, _) if peer.state == StoreState::Starting => {
+                check_same_arguments(own, peer)
             }
             (StoreState::Starting | StoreState::Joining, _) => Ok(()),
         }
@@ -228,12 +228,13 @@ pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<S
     refused.err().map(|conflict| conflict.to_string())
 }
 
-fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
+fn check_same_arguments(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
     if own.cluster != other.cluster {
         return Err(other_cluster(own, other));
     }
-    same_shards(own, other)?;
-    // A member may have been started again with other arguments since; then its record decides.
+    check_same_shard_count(own, other)?;
+    // Skip the remaining checks for an existing member, which may have been restarted with
+    // different arguments since bootstrap. Its recorded incarnations decide instead.
     if other.state == StoreState::Member {
         return Ok(());
     }
@@ -263,7 +264,7 @@ fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), Confli
     Ok(())
 }
 
-fn same_shards(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
+fn check_same_shard_count(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
     if own.shards == other.shards {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! The mailbox with real threads.
+//! Tests the mailbox with real threads.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle, ThreadId};
@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use super::*;
 
-const LIMIT: Duration = Duration::from_secs(30);
-const NEVER: Duration = Duration::from_secs(3600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_WAKE_DELAY: Duration = Duration::from_secs(3600);
 
 enum Event {
     Number(usize),
-    /// Keeps the worker until the other end is dropped.
+    /// Blocks the worker until the channel's sender is dropped.
     Block(Receiver<()>),
-    /// Asks for a round without events after this time.
-    Again(Duration),
+    /// Makes the worker request a timer wake-up after this duration.
+    WakeAfter(Duration),
     Panic,
     Stop,
 }
@@ -28,12 +28,12 @@ impl Worker<Event> for Reporter {
         if events.is_empty() {
             report(None);
         }
-        let mut pause = NEVER;
+        let mut pause = IDLE_WAKE_DELAY;
         for event in events {
             match event {
                 Event::Number(number) => report(Some(number)),
                 Event::Block(until) => drop(until.recv()),
-                Event::Again(after) => pause = after,
+                Event::WakeAfter(after) => pause = after,
                 Event::Panic => panic!("as the test asks"),
                 Event::Stop => return ControlFlow::Break(()),
             }
@@ -42,88 +42,97 @@ impl Worker<Event> for Reporter {
     }
 }
 
-struct Started {
+struct RunningMailbox {
     mailbox: Mailbox<Event>,
     reports: Receiver<(Option<usize>, ThreadId)>,
-    own: JoinHandle<Result<(), Panicked>>,
+    worker_thread: JoinHandle<Result<(), Panicked>>,
 }
 
-impl Started {
-    fn new() -> Started {
+impl RunningMailbox {
+    fn new() -> RunningMailbox {
         let (mailbox, (to, reports)) = (Mailbox::default(), channel());
         let theirs = mailbox.clone();
         let own = thread::spawn(move || theirs.run(Reporter(to)));
-        let started = Started {
+        let started = RunningMailbox {
             mailbox,
             reports,
-            own,
+            worker_thread: own,
         };
-        assert_eq!(started.next().0, None);
-        started.until(|inbox| inbox.worker.is_some());
+        assert_eq!(started.next_report().0, None);
+        started.wait_until(|inbox| inbox.worker.is_some());
         started
     }
 
-    fn next(&self) -> (Option<usize>, ThreadId) {
-        self.reports.recv_timeout(LIMIT).expect("a report")
+    fn next_report(&self) -> (Option<usize>, ThreadId) {
+        self.reports.recv_timeout(TEST_TIMEOUT).expect("a report")
     }
 
-    fn until(&self, holds: impl Fn(&Inbox<Event>) -> bool) {
+    fn wait_until(&self, holds: impl Fn(&Inbox<Event>) -> bool) {
         let begun = Instant::now();
         while !holds(&self.mailbox.lock()) {
-            assert!(begun.elapsed() < LIMIT);
+            assert!(begun.elapsed() < TEST_TIMEOUT);
             thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
 #[test]
-fn a_sender_works_itself_or_wakes_the_thread() {
-    let it = Started::new();
-    it.mailbox.handle(Event::Number(1));
-    assert_eq!(it.next(), (Some(1), thread::current().id()));
-    it.mailbox.send(Event::Number(2));
-    assert_eq!(it.next(), (Some(2), it.own.thread().id()));
+fn handle_runs_inline_and_send_wakes_worker_thread() {
+    let fixture = RunningMailbox::new();
+    fixture.mailbox.handle(Event::Number(1));
+    assert_eq!(fixture.next_report(), (Some(1), thread::current().id()));
+    fixture.mailbox.send(Event::Number(2));
+    assert_eq!(
+        fixture.next_report(),
+        (Some(2), fixture.worker_thread.thread().id())
+    );
 }
 
 #[test]
 fn an_event_that_arrives_while_a_sender_works_is_handled_afterwards() {
-    let it = Started::new();
-    let ((release, until), mailbox) = (channel(), it.mailbox.clone());
+    let fixture = RunningMailbox::new();
+    let ((release, until), mailbox) = (channel(), fixture.mailbox.clone());
     thread::spawn(move || mailbox.handle(Event::Block(until)));
-    it.until(|inbox| inbox.worker.is_none());
-    it.mailbox.handle(Event::Number(1));
+    fixture.wait_until(|inbox| inbox.worker.is_none());
+    fixture.mailbox.handle(Event::Number(1));
     drop(release);
-    assert_eq!(it.next().0, Some(1));
+    assert_eq!(fixture.next_report().0, Some(1));
 }
 
-/// Otherwise it would sleep without a timeout, and Raft would get no more ticks.
+/// A sender that returns the worker must wake the dedicated thread. Otherwise that thread would
+/// sleep without a timeout, and Raft would get no more ticks.
 #[test]
 fn returning_worker_wakes_waiting_thread() {
-    let it = Started::new();
-    let ((release, until), mailbox) = (channel(), it.mailbox.clone());
+    let fixture = RunningMailbox::new();
+    let ((release, until), mailbox) = (channel(), fixture.mailbox.clone());
     thread::spawn(move || mailbox.handle(Event::Block(until)));
-    it.until(|inbox| inbox.worker.is_none());
-    // As its timeout would.
-    it.mailbox.0.changed.notify_one();
-    it.until(|inbox| inbox.awaited);
+    fixture.wait_until(|inbox| inbox.worker.is_none());
+    // Wake the dedicated thread, as its timer would, so that it starts waiting for the worker.
+    fixture.mailbox.0.changed.notify_one();
+    fixture.wait_until(|inbox| inbox.awaited);
     drop(release);
-    it.until(|inbox| !inbox.awaited);
+    fixture.wait_until(|inbox| !inbox.awaited);
 }
 
 #[test]
 fn timer_set_in_inline_round_fires() {
-    let it = Started::new();
-    it.mailbox.handle(Event::Again(Duration::from_millis(5)));
-    assert_eq!(it.next(), (None, it.own.thread().id()));
+    let fixture = RunningMailbox::new();
+    fixture
+        .mailbox
+        .handle(Event::WakeAfter(Duration::from_millis(5)));
+    assert_eq!(
+        fixture.next_report(),
+        (None, fixture.worker_thread.thread().id())
+    );
 }
 
 #[test]
 fn the_events_of_each_sender_are_handled_once_and_in_order() {
     const SENDERS: usize = 4;
     const EACH: usize = 5_000;
-    let it = Started::new();
+    let fixture = RunningMailbox::new();
     for sender in 0..SENDERS {
-        let mailbox = it.mailbox.clone();
+        let mailbox = fixture.mailbox.clone();
         thread::spawn(move || {
             for n in 0..EACH {
                 let event = Event::Number(n * SENDERS + sender);
@@ -136,29 +145,29 @@ fn the_events_of_each_sender_are_handled_once_and_in_order() {
     }
     let mut seen = [0; SENDERS];
     for _ in 0..SENDERS * EACH {
-        let number = it.next().0.expect("nothing is due");
+        let number = fixture.next_report().0.expect("nothing is due");
         assert_eq!(number / SENDERS, seen[number % SENDERS]);
         seen[number % SENDERS] += 1;
     }
 }
 
 #[test]
-fn after_the_end_waiting_and_later_events_are_dropped() {
-    let it = Started::new();
+fn events_are_dropped_after_worker_stops() {
+    let fixture = RunningMailbox::new();
     let ((waiting, first), (later, second)) = (channel(), channel());
-    it.mailbox.put(Event::Stop);
-    (1..MAX_EVENTS_PER_ROUND).for_each(|n| it.mailbox.put(Event::Number(n)));
-    it.mailbox.handle(Event::Block(first));
-    assert_eq!(it.own.join().unwrap(), Ok(()));
-    it.mailbox.handle(Event::Block(second));
+    fixture.mailbox.enqueue(Event::Stop);
+    (1..MAX_EVENTS_PER_ROUND).for_each(|n| fixture.mailbox.enqueue(Event::Number(n)));
+    fixture.mailbox.handle(Event::Block(first));
+    assert_eq!(fixture.worker_thread.join().unwrap(), Ok(()));
+    fixture.mailbox.handle(Event::Block(second));
     assert!(waiting.send(()).is_err() && later.send(()).is_err());
 }
 
 #[test]
-fn a_panic_in_a_senders_thread_ends_the_workers_own() {
-    let it = Started::new();
-    let mailbox = it.mailbox.clone();
+fn panic_in_sender_thread_stops_worker_thread() {
+    let fixture = RunningMailbox::new();
+    let mailbox = fixture.mailbox.clone();
     let sender = thread::spawn(move || mailbox.handle(Event::Panic));
     assert!(sender.join().is_err());
-    assert_eq!(it.own.join().unwrap(), Err(Panicked));
+    assert_eq!(fixture.worker_thread.join().unwrap(), Err(Panicked));
 }

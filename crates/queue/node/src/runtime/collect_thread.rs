@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use queue::control::group_of;
 use replica::collect::{
-    BodyIndex, BodyReader, ByteThrottle, CollectConfig, CollectError, CollectEvent, Collector,
-    MoveBatch, OnDamage, Scrubber, Step,
+    BodyIndex, BodyReader, ByteThrottle, CollectConfig, CollectError, CollectEvent, CollectStep,
+    Collector, MoveBatch, OnDamage, Scrubber,
 };
 use replica::state::StoredBodies;
 use wal::Segments;
@@ -19,9 +19,9 @@ use super::BodyRepairer;
 use super::recover::Recovered;
 use crate::event::{Mailboxes, RaftEvent, StateEvent};
 
-/// Sleep of an idle collector. Segments become eligible with age, or after a state flush, which
-/// wakes the thread.
-const IDLE: Duration = Duration::from_millis(500);
+/// How long the log garbage collector sleeps when it has nothing to do. Segments become eligible
+/// with age, or after a state flush, which wakes the thread.
+const IDLE_SLEEP: Duration = Duration::from_millis(500);
 
 /// Interval between metric updates.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
@@ -72,13 +72,13 @@ impl CollectThread {
             to,
             health,
             on_damage: Arc::new(move |it| {
-                mender.report(group_of(it.replica), it.index, it.location)
+                mender.report_corrupt(group_of(it.replica), it.index, it.location)
             }),
         };
         (thread, bodies)
     }
 
-    /// Runs until told to stop, or until the disk fails.
+    /// Runs until it receives `Stop` or the disk fails.
     pub fn run(mut self) {
         let mut progress = Progress {
             begun: Instant::now(),
@@ -92,13 +92,13 @@ impl CollectThread {
         loop {
             let now_us = progress.begun.elapsed().as_micros() as u64;
             let copy = if progress.idle {
-                IDLE
+                IDLE_SLEEP
             } else {
-                progress.pace.wait(now_us)
+                progress.pace.delay(now_us)
             };
             let mut next = self
                 .mail
-                .recv_timeout(copy.min(progress.scrub.wait(now_us)).min(IDLE));
+                .recv_timeout(copy.min(progress.scrub.delay(now_us)).min(IDLE_SLEEP));
             loop {
                 match next {
                     Ok(event) => {
@@ -113,7 +113,7 @@ impl CollectThread {
                 next = self.mail.recv_timeout(Duration::ZERO);
             }
             if let Err(error) = self.work(&mut progress) {
-                return self.failed(&error);
+                return self.report_fatal_error(&error);
             }
         }
     }
@@ -129,21 +129,24 @@ impl CollectThread {
         true
     }
 
-    /// One step of each kind that is due.
+    /// Runs one garbage collection step and one scrub (integrity check) step, each only if it is
+    /// due.
     fn work(&mut self, progress: &mut Progress) -> Result<(), CollectError> {
         let now_us = progress.begun.elapsed().as_micros() as u64;
-        if progress.pace.wait(now_us).is_zero() {
+        if progress.pace.delay(now_us).is_zero() {
             let step = self.collector.step(now_us / 1_000)?;
-            progress.idle = matches!(step, Step::Idle | Step::NoRoom(_));
+            progress.idle = matches!(step, CollectStep::Idle | CollectStep::NoRoom(_));
             self.dispatch_step(step);
             let copied = self.collector.copied_bytes - progress.copied;
             progress.copied = self.collector.copied_bytes;
             metrics::counter!("postroad_collect_copied_bytes_total").increment(copied);
             if !self.under_disk_pressure() {
-                progress.pace.record(copied, self.config.rate, now_us);
+                progress
+                    .pace
+                    .record(copied, self.config.bytes_per_second, now_us);
             }
         }
-        if progress.scrub.wait(now_us).is_zero() {
+        if progress.scrub.delay(now_us).is_zero() {
             let segment_bytes = self.segments.segment_bytes();
             if let Some(segment) = progress.scrub.step(&self.segments, segment_bytes, now_us) {
                 tracing::error!(
@@ -168,49 +171,49 @@ impl CollectThread {
         Ok(())
     }
 
-    fn dispatch_step(&self, step: Step) {
+    fn dispatch_step(&self, step: CollectStep) {
         match step {
-            Step::Idle | Step::Worked { .. } => {}
-            Step::Moved(moves) | Step::NoRoom(moves) => {
-                self.moved(moves, self.under_disk_pressure())
+            CollectStep::Idle | CollectStep::Worked { .. } => {}
+            CollectStep::Moved(moves) | CollectStep::NoRoom(moves) => {
+                self.send_moves(moves, self.under_disk_pressure())
             }
-            Step::Examined { moves, damages } => {
+            CollectStep::Examined { moves, damages } => {
                 damages.iter().for_each(|damage| (self.on_damage)(damage));
                 if let Some(moves) = moves {
-                    self.moved(moves, self.under_disk_pressure());
+                    self.send_moves(moves, self.under_disk_pressure());
                 }
             }
         }
     }
 
-    fn moved(&self, moves: MoveBatch, hurry: bool) {
+    fn send_moves(&self, moves: MoveBatch, hurry: bool) {
         let _ = self.to.state.send(StateEvent::Moved { moves, hurry });
     }
 
     /// Returns whether disk space is low, in which case copying is not rate limited.
     fn under_disk_pressure(&self) -> bool {
         let disk = self.health.disk();
-        disk.full || disk.percent > replica::collect::DISK_PRESSURE_PERCENT
+        disk.full || disk.used_percent > replica::collect::DISK_PRESSURE_PERCENT
     }
 
     fn update_metrics(&self, now_ms: u64) {
-        let look = self.collector.stats(now_ms);
-        self.health.set_space(look.space);
-        for (generation, ratio) in look.ratio {
+        let stats = self.collector.stats(now_ms);
+        self.health.set_space(stats.space);
+        for (generation, ratio) in stats.live_ratio {
             metrics::gauge!("postroad_log_live_ratio", "generation" => generation.to_string())
                 .set(ratio);
         }
         for reason in replica::collect::RETENTION_REASONS {
-            let age = look.pinned.get(reason).copied().unwrap_or(0);
+            let age = stats.oldest_retained_ms.get(reason).copied().unwrap_or(0);
             metrics::gauge!("postroad_log_pinned_segment_age_seconds", "reason" => reason)
                 .set(age as f64 / 1_000.0);
         }
-        metrics::gauge!("postroad_log_damaged_segments").set(look.damaged_segments as f64);
-        metrics::gauge!("postroad_log_dead_bytes").set(look.space.dead as f64);
-        metrics::gauge!("postroad_log_live_bytes").set(look.space.live as f64);
+        metrics::gauge!("postroad_log_damaged_segments").set(stats.damaged_segments as f64);
+        metrics::gauge!("postroad_log_dead_bytes").set(stats.space.dead as f64);
+        metrics::gauge!("postroad_log_live_bytes").set(stats.space.live as f64);
     }
 
-    fn failed(&self, error: &CollectError) {
+    fn report_fatal_error(&self, error: &CollectError) {
         let reason = format!("{error}; this replica node stops for good");
         self.to.raft.send(RaftEvent::Failed(reason));
     }

@@ -1,4 +1,5 @@
-//! The control group on the state thread: its entries, and what its leader proposes.
+//! Runs the control Raft group on the state thread: applies its entries and makes its leader's
+//! proposals.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,13 +11,13 @@ use bytes::Bytes;
 use leader::placement::{PlacementController, ProposalKind, UNRESPONSIVE_AFTER};
 use leader::{KnownVersions, Ticket, UpgradeChoice, UpgradeGate, UpgradeStatus};
 use proto::v1;
-use queue::config::{Configuration, Put, PutRefusal};
+use queue::config::{ConfigPut, Configuration, PutRefusal};
 use queue::control::{
     Cluster, ControlCommand, ControlEffect, ControlState, GroupName, LeadershipPause, NodeRow,
     Placement, node_of,
 };
-use queue::version::DOCUMENTS;
-use replica::node::{Ack, Committed, Proposal};
+use queue::version::CONFIG_DOCUMENTS;
+use replica::node::{AckMode, CommittedEntry, Proposal};
 use replica::state::{ConfigRow, GroupState};
 use replica::wire::config::put_from_request;
 use replica::wire::log::WireError;
@@ -24,7 +25,7 @@ use replica::wire::{config, control};
 use resource::document::UPGRADE_KEY;
 use tokio::sync::{oneshot, watch};
 
-use super::steer::SteerError;
+use super::placement_sync::PlacementSyncError;
 use super::{Health, SeenNodes};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
@@ -41,26 +42,27 @@ const PLANNING_INTERVAL: Duration = Duration::from_millis(200);
 /// enough to drain a machine.
 const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
 
-type Answer = oneshot::Sender<v1::ChangeMembersResponse>;
+type MembersResponseSender = oneshot::Sender<v1::ChangeMembersResponse>;
 
-/// Documents of one digest: applying it takes a few milliseconds.
+/// Number of config documents hashed per digest when replicas are checked for consistency. Applying
+/// one digest takes a few milliseconds.
 const DIGEST_ROWS: u32 = 500;
 
 /// Maximum documents per digest, regardless of what the entry requests.
 const DIGEST_ROWS_MAX: u32 = 2_000;
 
-/// Delay between two digests of a pass.
+/// Delay between two digests of a replica consistency check.
 const DIGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Delay between two passes.
-const PASS_PAUSE: Duration = Duration::from_secs(600);
+/// Delay between full replica consistency checks.
+const DIGEST_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Delay before a new leader's first pass.
-const FIRST_PASS: Duration = Duration::from_secs(10);
+/// Delay before a new leader's first replica consistency check.
+const FIRST_DIGEST_PASS_DELAY: Duration = Duration::from_secs(10);
 
 /// Config writer name for the operator's upgrade choice. It is stored as a document, which all
 /// releases preserve.
-const WRITER: &str = "postroad-upgrade";
+const UPGRADE_CONFIG_WRITER: &str = "postroad-upgrade";
 
 /// Settings for creating a control group replica on this node.
 #[derive(Clone)]
@@ -73,10 +75,11 @@ pub struct ControlSettings {
     pub initial_nodes: Vec<u64>,
     /// Node information received in handshakes.
     pub seen_nodes: SeenNodes,
-    /// Counter for proposal tickets, which are unique within the process.
+    /// Source of the IDs (tickets) that identify log proposals. They are unique within the process.
     pub tickets: Arc<AtomicU64>,
-    /// Publishes the orders for all nodes while this node leads the control group.
-    pub orders: watch::Sender<Option<Arc<Orders>>>,
+    /// Publishes the replica placement instructions for all nodes while this node leads the control
+    /// group.
+    pub orders: watch::Sender<Option<Arc<PlacementOrders>>>,
     /// Shares the config documents with the services.
     pub config_broadcaster: ConfigBroadcaster,
     /// Newest state machine version this node supports.
@@ -121,7 +124,7 @@ impl LeaderlessGroup {
 
 /// Instructions that the control group's leader sends to every node.
 #[derive(Clone, Debug, Default)]
-pub struct Orders {
+pub struct PlacementOrders {
     /// The request, without sender and receiver.
     pub request: v1::SteerRequest,
     /// Peer addresses of the recipients. Includes recently removed nodes, so that they learn of
@@ -134,19 +137,19 @@ pub struct Control {
     rows: GroupState,
     state: ControlState,
     settings: ControlSettings,
-    leads: Option<u64>,
+    leader_term: Option<u64>,
     ready: bool,
     next_planning: Instant,
     proposed: BTreeMap<ProposalKind, Instant>,
     wall_ms: u64,
-    /// Tickets whose entries are committed and not yet applied.
-    by_index: BTreeMap<u64, Ticket>,
-    /// Pending membership requests, by ticket.
-    waiting: BTreeMap<Ticket, oneshot::Sender<v1::ChangeMembersResponse>>,
-    /// Pending config writes, by ticket.
+    /// The IDs of proposals that are committed but not yet applied, by log index.
+    committed_tickets: BTreeMap<u64, Ticket>,
+    /// Pending membership requests, by proposal ID.
+    pending_member_requests: BTreeMap<Ticket, oneshot::Sender<v1::ChangeMembersResponse>>,
+    /// Pending config writes, by proposal ID.
     puts: BTreeMap<Ticket, oneshot::Sender<v1::PutConfigResponse>>,
     controller: PlacementController,
-    pass: Pass,
+    pass: DigestPass,
     gate: UpgradeGate,
     /// Newest state machine version supported by all voters, as of the last check.
     min_voter_version: u32,
@@ -161,7 +164,7 @@ impl Control {
         rows: GroupState,
         settings: ControlSettings,
     ) -> Result<Control, replica::wire::log::WireError> {
-        let state = replica::wire::control::state_from_bytes(&rows.blob())?;
+        let state = replica::wire::control::state_from_bytes(&rows.control_state())?;
         check_version(&state, settings.supported_version)?;
         let recovered = recover(&rows)?;
         settings.config_broadcaster.write(|all| *all = recovered);
@@ -171,16 +174,16 @@ impl Control {
             gate: UpgradeGate::new(settings.upgrade_after),
             min_voter_version: 0,
             settings,
-            leads: None,
+            leader_term: None,
             ready: false,
             next_planning: Instant::now(),
             proposed: BTreeMap::new(),
             wall_ms: 0,
-            by_index: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            committed_tickets: BTreeMap::new(),
+            pending_member_requests: BTreeMap::new(),
             puts: BTreeMap::new(),
             controller: PlacementController::new(Instant::now()),
-            pass: Pass::new(Instant::now()),
+            pass: DigestPass::new(Instant::now()),
         })
     }
 
@@ -193,7 +196,7 @@ impl Control {
         rows: GroupState,
         directory: &Directory,
     ) -> Result<(), replica::wire::log::WireError> {
-        self.state = replica::wire::control::state_from_bytes(&rows.blob())?;
+        self.state = replica::wire::control::state_from_bytes(&rows.control_state())?;
         check_version(&self.state, self.settings.supported_version)?;
         let recovered = recover(&rows)?;
         self.settings
@@ -206,13 +209,13 @@ impl Control {
 
     /// Handles a change of this replica's role.
     pub fn on_role_change(&mut self, leads: bool, term: u64, wall_ms: u64) {
-        self.leads = leads.then_some(term);
+        self.leader_term = leads.then_some(term);
         self.wall_ms = wall_ms;
         self.proposed.clear();
         // Drop pending requests. They are idempotent, and clients retry with the next leader.
-        self.waiting.clear();
+        self.pending_member_requests.clear();
         self.puts.clear();
-        self.by_index.clear();
+        self.committed_tickets.clear();
         self.set_ready(leads && self.rows.applied().1 == term);
         if !self.ready {
             self.settings.orders.send_replace(None);
@@ -223,21 +226,21 @@ impl Control {
         self.ready = ready;
         self.settings.config_broadcaster.set_open(ready);
         self.controller = PlacementController::new(Instant::now());
-        self.pass = Pass::new(Instant::now());
+        self.pass = DigestPass::new(Instant::now());
     }
 
     /// Records the log indexes of committed proposals.
-    pub fn tickets(&mut self, tickets: Vec<(u64, Ticket)>) {
+    pub fn record_committed_tickets(&mut self, tickets: Vec<(u64, Ticket)>) {
         let waited = |(_, ticket): &(u64, Ticket)| {
-            self.waiting.contains_key(ticket) || self.puts.contains_key(ticket)
+            self.pending_member_requests.contains_key(ticket) || self.puts.contains_key(ticket)
         };
         let tickets: Vec<_> = tickets.into_iter().filter(waited).collect();
-        self.by_index.extend(tickets);
+        self.committed_tickets.extend(tickets);
     }
 
     /// Handles a proposal that was rejected or has an unknown outcome.
     pub fn on_proposal_failed(&mut self, ticket: Ticket) {
-        self.waiting.remove(&ticket);
+        self.pending_member_requests.remove(&ticket);
         self.puts.remove(&ticket);
         self.proposed.clear();
     }
@@ -245,7 +248,7 @@ impl Control {
     /// Applies an entry.
     pub fn apply(
         &mut self,
-        entry: &Committed,
+        entry: &CommittedEntry,
         context: Bytes,
         directory: &Directory,
         health: &Health,
@@ -261,8 +264,8 @@ impl Control {
                     self.digest(entry.index, (&from, rows), directory, health);
                 }
                 Ok(command) => {
-                    let effects = self.command(&command, directory, health);
-                    self.answer(entry.index, &effects);
+                    let effects = self.apply_command(&command, directory, health);
+                    self.respond_to_waiter(entry.index, &effects);
                 }
                 Err(error) => {
                     health.stop_permanently(&format!(
@@ -274,7 +277,7 @@ impl Control {
             }
         }
         self.rows.set_applied(entry.index, entry.term);
-        if !self.ready && self.leads == Some(entry.term) {
+        if !self.ready && self.leader_term == Some(entry.term) {
             self.set_ready(true);
         }
     }
@@ -284,17 +287,18 @@ impl Control {
         self.rows.set_conf_state(row);
     }
 
-    fn command(
+    fn apply_command(
         &mut self,
         command: &ControlCommand,
         directory: &Directory,
         health: &Health,
     ) -> Vec<ControlEffect> {
         self.read_creator_note(command);
-        let version = self.state.version_in_force();
+        let version = self.state.active_version();
         let effects = self.state.apply(command);
-        if self.state.version_in_force() > version {
-            // A new cluster takes two steps, and its edges use the oldest format until the second.
+        if self.state.active_version() > version {
+            // Allow the next version proposal immediately. A new cluster raises its version in two
+            // steps, and its edge nodes use the oldest format until the second.
             self.proposed.remove(&ProposalKind::Version);
         }
         for effect in &effects {
@@ -318,7 +322,7 @@ impl Control {
                 ControlEffect::Gone { node } => {
                     tracing::info!(node, "a removed node has given up its last replica");
                 }
-                ControlEffect::Refused { node, why } => {
+                ControlEffect::Refused { node, reason: why } => {
                     let own = *node == self.settings.own;
                     if own && matches!(command, ControlCommand::AnnounceNode { .. }) {
                         health.stop_permanently(&why.to_string());
@@ -336,7 +340,7 @@ impl Control {
             }
         }
         self.rows
-            .set_blob(replica::wire::control::state_to_bytes(&self.state));
+            .set_control_state(replica::wire::control::state_to_bytes(&self.state));
         effects
     }
 
@@ -350,7 +354,7 @@ impl Control {
     /// Returns the leader's proposals: cluster creation first, then node announcements, then
     /// replica placement.
     pub fn run(&mut self, now: Instant, wall_ms: u64, min_voter_version: u32) -> Vec<Proposal> {
-        if !self.ready || self.leads.is_none() || now < self.next_planning {
+        if !self.ready || self.leader_term.is_none() || now < self.next_planning {
             return Vec::new();
         }
         self.next_planning = now + PLANNING_INTERVAL;
@@ -368,9 +372,11 @@ impl Control {
                 self.publish_orders(now);
                 let mut commands = self.announcements();
                 commands.extend(self.raise_version(min_voter_version, now));
-                commands.extend(self.compare(now));
+                commands.extend(self.next_digest_command(now));
                 let pending = |what| self.proposed.contains_key(&what);
-                let moves = self.controller.moves(&self.state, &pending, now, wall_ms);
+                let moves = self
+                    .controller
+                    .next_commands(&self.state, &pending, now, wall_ms);
                 commands.extend(moves);
                 commands
             }
@@ -394,10 +400,10 @@ impl Control {
     pub fn on_node_report(
         &mut self,
         node: u64,
-        report: Result<Box<v1::SteerReport>, SteerError>,
+        report: Result<Box<v1::SteerReport>, PlacementSyncError>,
         now: Instant,
     ) {
-        if self.leads.is_some() {
+        if self.leader_term.is_some() {
             match report {
                 Ok(report) => self.controller.record_report(node, report, now),
                 Err(error) => self.controller.record_failure(node, &error),
@@ -407,29 +413,31 @@ impl Control {
 
     /// Publishes the current orders for all nodes.
     fn publish_orders(&mut self, now: Instant) {
-        let term = self.leads.unwrap_or(0);
+        let term = self.leader_term.unwrap_or(0);
         if let Some((request, addresses)) = self.controller.orders(&self.state, term, now) {
-            let orders = Orders { request, addresses };
+            let orders = PlacementOrders { request, addresses };
             self.settings.orders.send_replace(Some(Arc::new(orders)));
         }
     }
 
     fn announcements(&self) -> Vec<(ProposalKind, ControlCommand)> {
         let mut rows = self.settings.seen_nodes.rows();
-        rows.extend(self.controller.rows());
+        rows.extend(self.controller.reported_nodes());
         let state = &self.state;
-        rows.values_mut().for_each(|row| state.fit_to_version(row));
-        let news = rows.into_iter().filter(|(node, row)| {
+        rows.values_mut()
+            .for_each(|row| state.strip_unsupported_fields(row));
+        let changed_nodes = rows.into_iter().filter(|(node, row)| {
             let known = state.nodes.get(node);
-            let joins = state.joining.contains(node) || state.expected.contains(node);
+            let joins = state.joining.contains(node) || state.unannounced_nodes.contains(node);
             let same = known.is_some_and(|known| known.incarnation == row.incarnation);
-            (joins || same) && known != Some(&state.announced(*node, row))
+            (joins || same) && known != Some(&state.row_after_announcement(*node, row))
         });
-        news.map(|(node, row)| {
-            let command = ControlCommand::AnnounceNode { node, row };
-            (ProposalKind::Announce(node), command)
-        })
-        .collect()
+        changed_nodes
+            .map(|(node, row)| {
+                let command = ControlCommand::AnnounceNode { node, row };
+                (ProposalKind::Announce(node), command)
+            })
+            .collect()
     }
 
     fn proposal(&self, command: &ControlCommand) -> Proposal {
@@ -437,7 +445,7 @@ impl Control {
             ticket: self.settings.tickets.fetch_add(1, Ordering::Relaxed),
             context: replica::wire::control::encode(command, self.wall_ms),
             data: Bytes::new(),
-            ack: Ack::Apply,
+            ack: AckMode::Apply,
             urgent: true,
         }
     }
@@ -447,7 +455,8 @@ impl Control {
         self.rows.group()
     }
 
-    /// The rows, for flushes and errors.
+    /// Returns the control group's stored state, so that the caller can flush it and check for
+    /// storage errors.
     pub fn rows(&mut self) -> &mut GroupState {
         &mut self.rows
     }
@@ -468,13 +477,22 @@ impl Drop for Control {
 impl Control {
     /// Responds to a request, or returns a proposal and responds when it is applied. `leader` is
     /// the redirect address.
-    pub fn call(&mut self, call: MembersCall, leader: &str, now: Instant) -> Option<Proposal> {
+    pub fn handle_members_call(
+        &mut self,
+        call: MembersCall,
+        leader: &str,
+        now: Instant,
+    ) -> Option<Proposal> {
         // A new leader has no node reports yet. It would treat every node as down, and a leadership
         // pause without a process ID would end at the node's first report. The client retries
         // shortly.
         let lacks_reports = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
             && !self.controller.is_warmed_up(now);
-        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() || lacks_reports {
+        if !self.ready
+            || self.leader_term.is_none()
+            || self.state.cluster.is_none()
+            || lacks_reports
+        {
             not_leader(call, leader);
             return None;
         }
@@ -493,25 +511,30 @@ impl Control {
                 (command, answer)
             }
             MembersCall::Remove(node, answer) => {
-                if let Err(refusal) = self.may_remove(node, now) {
+                if let Err(refusal) = self.check_removable(node, now) {
                     refuse(answer, refusal.to_string());
                     return None;
                 }
                 (ControlCommand::RemoveNode { node }, answer)
             }
             MembersCall::MoveLeaders(node, answer) => {
-                let heard = self.controller.last_report.get(&node);
+                let last_report = self.controller.last_report.get(&node);
                 let rest = LeadershipPause {
-                    // A node that is down leads nothing, and its next process may lead.
-                    process: heard.map_or(0, |heard| heard.report.process),
+                    // If the node has not reported, use process ID 0. A node that is down leads
+                    // nothing, and the pause ends when it restarts.
+                    process: last_report.map_or(0, |last_report| last_report.report.process),
                     until_ms: self.wall_ms + LEADERSHIP_PAUSE_MS,
                 };
-                (ControlCommand::PauseLeadership { node, rest }, answer)
+                (
+                    ControlCommand::PauseLeadership { node, pause: rest },
+                    answer,
+                )
             }
             MembersCall::SetFactor(factor, answer) => {
                 let command = ControlCommand::SetReplicationFactor { factor };
-                // Members whose program is older would halt at the entry.
-                if self.state.version_in_force() < command.min_version() {
+                // Reject the request until the state machine version supports this command, because
+                // older nodes would halt at the entry.
+                if self.state.active_version() < command.min_version() {
                     let text = "an older program takes part in the control group: bring all queue nodes to one version first";
                     refuse(answer, text.to_owned());
                     return None;
@@ -523,13 +546,13 @@ impl Control {
             }
         };
         let proposal = self.proposal(&command);
-        self.waiting.insert(proposal.ticket, answer);
+        self.pending_member_requests.insert(proposal.ticket, answer);
         Some(proposal)
     }
 
     /// Rejects removing a node if one of its groups has no leader. That group cannot change members
     /// and may be about to lose mail, so an operator must check first.
-    fn may_remove(&self, node: u64, now: Instant) -> Result<(), LeaderlessGroup> {
+    fn check_removable(&self, node: u64, now: Instant) -> Result<(), LeaderlessGroup> {
         if self.state.leaving.contains(&node) {
             return Ok(());
         }
@@ -546,7 +569,7 @@ impl Control {
                     .map(|peer| node_of(*peer))
                     .filter(|node| {
                         self.controller
-                            .silence(*node, now)
+                            .time_since_last_report(*node, now)
                             .is_none_or(|s| s >= UNRESPONSIVE_AFTER)
                     })
                     .map(|node| node.to_string())
@@ -562,17 +585,17 @@ impl Control {
     }
 
     /// Responds to the request that was waiting for entry `index`.
-    fn answer(&mut self, index: u64, effects: &[ControlEffect]) {
-        let later = self.by_index.split_off(&(index + 1));
-        let reached = std::mem::replace(&mut self.by_index, later);
+    fn respond_to_waiter(&mut self, index: u64, effects: &[ControlEffect]) {
+        let later = self.committed_tickets.split_off(&(index + 1));
+        let reached = std::mem::replace(&mut self.committed_tickets, later);
         let answer = reached
             .get(&index)
-            .and_then(|ticket| self.waiting.remove(ticket));
+            .and_then(|ticket| self.pending_member_requests.remove(ticket));
         let (Some(answer), Some(effect)) = (answer, effects.first()) else {
             return;
         };
         let done = match effect {
-            ControlEffect::Refused { why, .. } => return refuse(answer, why.to_string()),
+            ControlEffect::Refused { reason: why, .. } => return refuse(answer, why.to_string()),
             ControlEffect::Added { node } if self.state.joining.contains(node) => format!(
                 "node {node} may join: start it with --initial-cluster-state existing; it gets its replicas by itself"
             ),
@@ -607,12 +630,12 @@ impl Control {
     /// Responds to a config write, or returns a proposal and responds when it is applied. `leader`
     /// is the redirect address.
     pub fn put(&mut self, call: PutCall, leader: String) -> Option<Proposal> {
-        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() {
+        if !self.ready || self.leader_term.is_none() || self.state.cluster.is_none() {
             redirect_put(call, leader);
             return None;
         }
         let PutCall { put, answer } = call;
-        if self.state.version_in_force() < DOCUMENTS {
+        if self.state.active_version() < CONFIG_DOCUMENTS {
             let _ = answer.send(v1::PutConfigResponse {
                 outcome: v1::PutConfigOutcome::NotYet.into(),
                 text: "some queue node was not heard of yet, or its program does not know documents: see \
@@ -627,7 +650,7 @@ impl Control {
             .config_broadcaster
             .read(|all| all.validate_put(&put))
         {
-            let _ = answer.send(refused(&reason));
+            let _ = answer.send(put_refusal_response(&reason));
             return None;
         }
         let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
@@ -635,8 +658,9 @@ impl Control {
         Some(proposal)
     }
 
-    /// Applies a Put: its rows belong to the entry at `index`.
-    fn apply_put(&mut self, index: u64, put: &Put) {
+    /// Applies the config write in the log entry at `index`, stores the changed documents and
+    /// responds to the waiting request.
+    fn apply_put(&mut self, index: u64, put: &ConfigPut) {
         let done = self
             .settings
             .config_broadcaster
@@ -650,16 +674,16 @@ impl Control {
                     ..Default::default()
                 }
             }
-            Err(reason) => refused(reason),
+            Err(reason) => put_refusal_response(reason),
         };
-        let later = self.by_index.split_off(&(index + 1));
-        let reached = std::mem::replace(&mut self.by_index, later);
+        let later = self.committed_tickets.split_off(&(index + 1));
+        let reached = std::mem::replace(&mut self.committed_tickets, later);
         let Some(ticket) = reached.get(&index) else {
             return;
         };
         if let Some(waits) = self.puts.remove(ticket) {
             let _ = waits.send(answer);
-        } else if let Some(waits) = self.waiting.remove(ticket) {
+        } else if let Some(waits) = self.pending_member_requests.remove(ticket) {
             let _ = waits.send(self.upgrade_status_response(Instant::now()));
         }
     }
@@ -668,7 +692,10 @@ impl Control {
         let rows = &mut self.rows;
         self.settings.config_broadcaster.read(|all| {
             for key in keys {
-                let row = all.documents().get(key).map(config::held_to_bytes);
+                let row = all
+                    .documents()
+                    .get(key)
+                    .map(config::stored_document_to_bytes);
                 rows.set_config(ConfigRow::Document, key, row.as_deref());
             }
             let row = all.writers().get(writer).map(config::writer_to_bytes);
@@ -677,26 +704,30 @@ impl Control {
     }
 }
 
-/// The cluster as the control group's leader sees it, for people and for the operator.
+/// Builds the member list (nodes and replica placement) as seen by the control group's leader, for
+/// administrators and the Kubernetes operator.
 impl Control {
-    /// See `Admin.Members`.
+    /// Builds the response to the `Admin.Members` RPC: all nodes and the placement of each Raft
+    /// group.
     fn list(&self, now: Instant) -> v1::MembersResponse {
         let cluster = self.state.cluster;
         let groups: Vec<v1::MemberGroup> = self
             .state
             .groups
             .iter()
-            .map(|(id, placement)| self.group(*id, placement, now))
+            .map(|(id, placement)| self.member_group(*id, placement, now))
             .collect();
         let mut leads: BTreeMap<u64, u32> = BTreeMap::new();
         for group in &groups {
             *leads.entry(group.leader_node).or_default() += 1;
         }
         let nodes = self.state.nodes.iter();
-        let nodes = nodes.map(|(id, row)| self.node(*id, row, &leads, now));
-        let mut nodes: Vec<v1::MemberNode> = nodes.chain(expected(&self.state)).collect();
+        let nodes = nodes.map(|(id, row)| self.member_node(*id, row, &leads, now));
+        let mut nodes: Vec<v1::MemberNode> = nodes
+            .chain(unannounced_initial_nodes(&self.state))
+            .collect();
         nodes.sort_by_key(|node| node.node);
-        let (_, steps) = self.state.map().desired();
+        let (_, steps) = self.state.placement_map().desired();
         let under_way = self.state.groups.iter();
         let under_way = under_way
             .filter(|(id, placement)| !self.controller.is_settled(**id, placement))
@@ -712,19 +743,19 @@ impl Control {
         }
     }
 
-    fn node(
+    fn member_node(
         &self,
         node: u64,
         row: &NodeRow,
         leads: &BTreeMap<u64, u32>,
         now: Instant,
     ) -> v1::MemberNode {
-        let silence = self.controller.silence(node, now);
+        let silence = self.controller.time_since_last_report(node, now);
         let report = self
             .controller
             .last_report
             .get(&node)
-            .map(|heard| &heard.report);
+            .map(|last_report| &last_report.report);
         let state = match silence {
             _ if self.state.leaving.contains(&node) => "Leaving",
             _ if self.state.joining.contains(&node) => "Joining",
@@ -754,7 +785,7 @@ impl Control {
         }
     }
 
-    fn group(&self, id: u32, placement: &Placement, now: Instant) -> v1::MemberGroup {
+    fn member_group(&self, id: u32, placement: &Placement, now: Instant) -> v1::MemberGroup {
         let nodes = |peers: &[u64]| {
             peers
                 .iter()
@@ -790,9 +821,9 @@ impl Control {
 /// Detects divergence between control group replicas by comparing digests at the same entry, as for
 /// shards.
 impl Control {
-    /// The next digest of a pass, when it is time.
-    fn compare(&self, now: Instant) -> Option<(ProposalKind, ControlCommand)> {
-        let due = self.state.version_in_force() >= DOCUMENTS && now >= self.pass.next_at;
+    /// Returns the command for the next digest of the replica consistency check, if one is due.
+    fn next_digest_command(&self, now: Instant) -> Option<(ProposalKind, ControlCommand)> {
+        let due = self.state.active_version() >= CONFIG_DOCUMENTS && now >= self.pass.next_at;
         let command = ControlCommand::VerifyDigest {
             from: self.pass.from.as_slice().into(),
             rows: DIGEST_ROWS,
@@ -813,10 +844,10 @@ impl Control {
         let config_broadcaster = &self.settings.config_broadcaster;
         let (digest, next) = config_broadcaster.read(|all| digest(state, all, from, rows));
         let group = queue::control::CONTROL_GROUP;
-        let judgement = directory.record_digest(group, index, directory.own(), digest);
-        health.handle_digest_comparison(group, &judgement);
+        let comparison = directory.record_digest(group, index, directory.own_node_id(), digest);
+        health.handle_digest_comparison(group, &comparison);
         let pause = if next.is_empty() {
-            PASS_PAUSE
+            DIGEST_PASS_INTERVAL
         } else {
             DIGEST_PAUSE
         };
@@ -828,25 +859,26 @@ impl Control {
 /// State machine upgrades: the operator's choice, and when the control group raises its version.
 /// Shards follow it (`directory.allowed`).
 impl Control {
-    /// The entry before `CreateCluster`, which names the newest version of the creating program. A
-    /// note changes no row, and every release can read it.
+    /// Returns the `Note` command that is proposed before `CreateCluster` to record the creating
+    /// program's newest state machine version. A note changes no state, and every release can read
+    /// it.
     fn creator_note(&self) -> ControlCommand {
         ControlCommand::Note {
-            actor: WRITER.into(),
+            actor: UPGRADE_CONFIG_WRITER.into(),
             text: format!("created with version {}", self.settings.supported_version).into(),
         }
     }
 
-    /// Skips the wait if a program of this version created the cluster: there is no older one to go
-    /// back to. `CreateCluster` does not show that, because a newer program may replay it at any
-    /// time.
+    /// Skips the upgrade waiting period if `command` shows that a program of this version created
+    /// the cluster, since there is then no older version to roll back to. `CreateCluster` alone
+    /// does not show that, because a newer program may replay it at any time.
     fn read_creator_note(&mut self, command: &ControlCommand) {
         if self.state.cluster.is_none() && *command == self.creator_note() {
             self.gate.cluster_created();
         }
     }
 
-    fn choice(&self) -> UpgradeChoice {
+    fn stored_upgrade_choice(&self) -> UpgradeChoice {
         self.settings.config_broadcaster.read(|all| {
             let held = all.documents().get(UPGRADE_KEY);
             held.map_or(UpgradeChoice::Wait, |held| {
@@ -855,7 +887,7 @@ impl Control {
         })
     }
 
-    fn known(&self, voters: u32, now: Instant) -> KnownVersions {
+    fn known_versions(&self, voters: u32, now: Instant) -> KnownVersions {
         let own = self.settings.supported_version;
         let (all, behind) = self.controller.known_versions(&self.state, own, now);
         KnownVersions {
@@ -868,10 +900,13 @@ impl Control {
 
     /// Decides the upgrade status. `voters` is the newest version that all of this group's voters
     /// support.
-    fn upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
-        let (known, choice) = (self.known(voters, now), self.choice());
+    fn evaluate_upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
+        let (known, choice) = (
+            self.known_versions(voters, now),
+            self.stored_upgrade_choice(),
+        );
         self.gate
-            .evaluate(self.state.version_in_force(), &known, choice, now)
+            .evaluate(self.state.active_version(), &known, choice, now)
     }
 
     fn raise_version(
@@ -880,7 +915,7 @@ impl Control {
         now: Instant,
     ) -> Option<(ProposalKind, ControlCommand)> {
         self.min_voter_version = voters;
-        let UpgradeStatus::Raise(version) = self.upgrade(voters, now) else {
+        let UpgradeStatus::Raise(version) = self.evaluate_upgrade(voters, now) else {
             return None;
         };
         let command = ControlCommand::SetVersion { version };
@@ -901,10 +936,10 @@ impl Control {
             }
             UpgradeCommand::Choose(choice) => choice,
         };
-        match self.choose(choice) {
+        match self.upgrade_choice_put(choice) {
             Ok(put) => {
                 let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
-                self.waiting.insert(proposal.ticket, answer);
+                self.pending_member_requests.insert(proposal.ticket, answer);
                 Some(proposal)
             }
             Err(error) => {
@@ -920,15 +955,17 @@ impl Control {
     /// Returns a response describing the upgrade status.
     fn upgrade_status_response(&mut self, now: Instant) -> v1::ChangeMembersResponse {
         v1::ChangeMembersResponse {
-            done: self.upgrade(self.min_voter_version, now).to_string(),
+            done: self
+                .evaluate_upgrade(self.min_voter_version, now)
+                .to_string(),
             ..Default::default()
         }
     }
 
-    fn choose(&self, choice: UpgradeChoice) -> Result<Put, ChoiceError> {
+    fn upgrade_choice_put(&self, choice: UpgradeChoice) -> Result<ConfigPut, ChoiceError> {
         let body = bytes::Bytes::from(encode_choice(choice, self.settings.supported_version));
         let writers = |all: &queue::config::Configuration| {
-            let writer = all.writers().get(WRITER);
+            let writer = all.writers().get(UPGRADE_CONFIG_WRITER);
             writer.map_or(0, |writer| writer.revision)
         };
         let document = v1::ConfigDocument {
@@ -939,37 +976,37 @@ impl Control {
             body,
         };
         let put = v1::PutConfigCommand {
-            writer: WRITER.to_owned(),
+            writer: UPGRADE_CONFIG_WRITER.to_owned(),
             expected: self.settings.config_broadcaster.read(writers),
             upserts: vec![document],
             ..Default::default()
         };
         let put = put_from_request(put)?;
-        let judged = self
+        let validation = self
             .settings
             .config_broadcaster
             .read(|all| all.validate_put(&put).map(drop));
-        judged?;
+        validation?;
         Ok(put)
     }
 }
 
-/// Progress of a digest pass.
-pub struct Pass {
+/// Progress of the replica consistency check, which compares digests of the config documents.
+pub struct DigestPass {
     from: Vec<u8>,
     next_at: Instant,
 }
 
-impl Pass {
-    pub fn new(now: Instant) -> Pass {
-        Pass {
+impl DigestPass {
+    pub fn new(now: Instant) -> DigestPass {
+        DigestPass {
             from: Vec::new(),
-            next_at: now + FIRST_PASS,
+            next_at: now + FIRST_DIGEST_PASS_DELAY,
         }
     }
 }
 
-fn refuse(answer: Answer, refusal: String) {
+fn refuse(answer: MembersResponseSender, refusal: String) {
     let _ = answer.send(v1::ChangeMembersResponse {
         refusal,
         ..Default::default()
@@ -977,11 +1014,11 @@ fn refuse(answer: Answer, refusal: String) {
 }
 
 /// Redirects a membership request to the leader.
-pub fn not_leader(call: MembersCall, leader: &str) {
+pub fn not_leader(members_call: MembersCall, leader: &str) {
     let not_leader = Some(v1::NotLeader {
         leader_address: leader.to_owned(),
     });
-    match call {
+    match members_call {
         MembersCall::List(answer) => {
             let _ = answer.send(v1::MembersResponse {
                 not_leader,
@@ -1003,10 +1040,13 @@ pub fn not_leader(call: MembersCall, leader: &str) {
 
 /// Checks that this release supports the group's active state machine version.
 pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> {
-    let found = state.version_in_force();
+    let found = state.active_version();
     match found <= known {
         true => Ok(()),
-        false => Err(WireError::Version { found, known }),
+        false => Err(WireError::Version {
+            found,
+            supported_version: known,
+        }),
     }
 }
 
@@ -1016,7 +1056,9 @@ pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> 
 /// Fails if a row is corrupt.
 pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
     let documents = rows.config(ConfigRow::Document);
-    let documents = documents.values().map(|row| config::held_from_bytes(row));
+    let documents = documents
+        .values()
+        .map(|row| config::stored_document_from_bytes(row));
     let writers = rows.config(ConfigRow::Writer);
     let writers = writers
         .iter()
@@ -1027,7 +1069,7 @@ pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
     ))
 }
 
-fn refused(reason: &PutRefusal) -> v1::PutConfigResponse {
+fn put_refusal_response(reason: &PutRefusal) -> v1::PutConfigResponse {
     let mut answer = v1::PutConfigResponse {
         text: reason.to_string(),
         ..Default::default()
@@ -1061,13 +1103,13 @@ pub fn redirect_put(call: PutCall, leader_address: String) {
 
 /// Returns the initial nodes that have not announced themselves yet. If omitted they would look
 /// removed, since other nodes may have higher IDs.
-fn expected(state: &ControlState) -> impl Iterator<Item = v1::MemberNode> {
+fn unannounced_initial_nodes(state: &ControlState) -> impl Iterator<Item = v1::MemberNode> {
     let joins = |node: &u64| v1::MemberNode {
         node: *node,
         state: "Joining".to_owned(),
         ..Default::default()
     };
-    state.expected.iter().map(joins)
+    state.unannounced_nodes.iter().map(joins)
 }
 
 /// Returns the digest of the documents after key `from` and the next cursor, which is empty at the
@@ -1092,7 +1134,7 @@ fn digest(
     let mut rest = all.documents().range::<str, _>(behind);
     let mut last = Vec::new();
     for (key, held) in rest.by_ref().take(rows.clamp(1, DIGEST_ROWS_MAX) as usize) {
-        add(&config::held_to_bytes(held));
+        add(&config::stored_document_to_bytes(held));
         last = key.as_bytes().to_vec();
     }
     if rest.next().is_some() {
@@ -1105,8 +1147,8 @@ fn digest(
     (digester.finish().0, Vec::new())
 }
 
-/// The stored form of a choice. `finish` names the version that it is for, so that the next version
-/// waits again.
+/// Encodes an administrator's upgrade choice for storage. `finish` includes the version it applies
+/// to, so that the next version waits again.
 fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
     match choice {
         UpgradeChoice::Finish => format!("finish {known}"),
@@ -1114,8 +1156,8 @@ fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
     }
 }
 
-/// What a stored choice means to a program whose newest version is `known`. A bare `finish` is for
-/// version 4.
+/// Decodes a stored upgrade choice for a program whose newest state machine version is `known`. A
+/// `finish` without a version applies to version 4.
 fn decode_choice(body: &[u8], known: u32) -> UpgradeChoice {
     let text = std::str::from_utf8(body).unwrap_or_default();
     let (word, version) = text.split_once(' ').unwrap_or((text, "4"));
@@ -1155,7 +1197,7 @@ mod list_tests {
             state.apply(&ControlCommand::AnnounceNode { node, row });
         }
         assert_eq!(state.highest_node, 3);
-        let listed: Vec<v1::MemberNode> = expected(&state).collect();
+        let listed: Vec<v1::MemberNode> = unannounced_initial_nodes(&state).collect();
         assert_eq!(listed.len(), 1);
         assert_eq!((listed[0].node, listed[0].state.as_str()), (2, "Joining"));
     }
@@ -1164,9 +1206,9 @@ mod list_tests {
 #[cfg(test)]
 mod compare_tests {
     use super::*;
-    use queue::config::{Audience, Document, Put};
+    use queue::config::{Audience, ConfigPut, Document};
 
-    fn declared(count: usize, body: &str) -> Configuration {
+    fn config_with_documents(count: usize, body: &str) -> Configuration {
         let mut all = Configuration::default();
         let upserts = (0..count).map(|n| Document {
             key: format!("Kind/a/{n:03}").as_str().into(),
@@ -1178,9 +1220,9 @@ mod compare_tests {
                 _ => bytes::Bytes::new(),
             },
         });
-        let put = Put {
+        let put = ConfigPut {
             writer: "w".into(),
-            expected: 0,
+            expected_revision: 0,
             upserts: upserts.collect(),
             deletes: Vec::new(),
             complete: false,
@@ -1208,7 +1250,10 @@ mod compare_tests {
     fn changed_byte_changes_exactly_one_digest() {
         let state = ControlState::default();
         for rows in [1, 3, 20, 1000] {
-            let (one, other) = (declared(20, "a"), declared(20, "b"));
+            let (one, other) = (
+                config_with_documents(20, "a"),
+                config_with_documents(20, "b"),
+            );
             let (one, other) = (pass(&state, &one, rows), pass(&state, &other, rows));
             let differ = one.iter().zip(&other).filter(|(a, b)| a != b).count();
             assert_eq!((one.len(), differ), (other.len(), 1), "{rows} rows at once");
@@ -1218,20 +1263,20 @@ mod compare_tests {
             ..ControlState::default()
         };
         assert_ne!(
-            pass(&state, &declared(0, ""), 9),
-            pass(&newer, &declared(0, ""), 9)
+            pass(&state, &config_with_documents(0, ""), 9),
+            pass(&newer, &config_with_documents(0, ""), 9)
         );
     }
 }
 
 #[cfg(test)]
 mod upgrade_tests {
-    use replica::state::{Store, StoreConfig};
+    use replica::state::{MetadataStore, StoreConfig};
 
     use super::*;
 
     #[test]
-    fn finish_holds_for_one_version_and_hold_for_all() {
+    fn finish_applies_to_one_version_and_hold_to_all() {
         let finish = encode_choice(UpgradeChoice::Finish, 5);
         for (body, version) in [("finish", 4), (finish.as_str(), 5)] {
             assert_eq!(
@@ -1247,11 +1292,11 @@ mod upgrade_tests {
         assert_eq!(decode_choice(hold.as_bytes(), 5), UpgradeChoice::Hold);
     }
 
-    /// What a replica of version 4 decides after it has applied the first entries of a leader that
-    /// knew `creator`.
-    fn after_creation_by(creator: u32) -> UpgradeStatus {
+    /// Returns the upgrade status that a version 4 replica computes after applying the first
+    /// entries from a leader whose newest version is `creator`.
+    fn upgrade_status_after_creation_by(creator: u32) -> UpgradeStatus {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path(), StoreConfig::default()).unwrap();
+        let store = MetadataStore::open(dir.path(), StoreConfig::default()).unwrap();
         let control = |group: u32, known: u32| {
             let settings = ControlSettings {
                 own: 1,
@@ -1275,7 +1320,7 @@ mod upgrade_tests {
         first.on_role_change(true, 0, 0);
         for proposal in first.run(Instant::now(), 0, creator) {
             let command = replica::wire::control::decode(&proposal.context, 4).unwrap();
-            next.command(&command, &directory, &Health::new());
+            next.apply_command(&command, &directory, &Health::new());
         }
         assert!(next.state.cluster.is_some());
         let known = KnownVersions {
@@ -1290,9 +1335,9 @@ mod upgrade_tests {
 
     #[test]
     fn only_a_cluster_that_this_version_created_skips_the_wait() {
-        assert_eq!(after_creation_by(4), UpgradeStatus::Raise(4));
+        assert_eq!(upgrade_status_after_creation_by(4), UpgradeStatus::Raise(4));
         assert_eq!(
-            after_creation_by(3),
+            upgrade_status_after_creation_by(3),
             UpgradeStatus::Waits(crate::UPGRADE_AFTER)
         );
     }

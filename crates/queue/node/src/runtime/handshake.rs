@@ -18,10 +18,10 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Error, InitialState};
 use crate::identity::{
-    ClusterId, Contact, FirstStart, Identity, Introduction, Lock, Roster, StoreState,
-    check_introduction, first_start,
+    BootstrapStep, ClusterId, Identity, IncarnationCheck, Introduction, Lock, Roster, StoreState,
+    check_introduction, next_bootstrap_step,
 };
-use crate::peer::Sender;
+use crate::peer::SenderIdentity;
 use wal::RealDisk;
 
 /// Pause between rounds of introductions while a node starts.
@@ -46,7 +46,7 @@ pub struct Handshake {
     inner: Arc<Mutex<Inner>>,
     settings: Arc<Settings>,
     seen_nodes: SeenNodes,
-    news: Arc<watch::Sender<MembershipUpdate>>,
+    membership: Arc<watch::Sender<MembershipUpdate>>,
 }
 
 /// The latest cluster membership received from the control group's leader.
@@ -70,7 +70,7 @@ struct Settings {
 struct Inner {
     identity: Identity,
     /// Term of the most recently seen control group leader.
-    steer_term: u64,
+    control_leader_term: u64,
 }
 
 /// Node information received in recent introductions.
@@ -78,7 +78,7 @@ struct Inner {
 pub struct SeenNodes(Arc<Mutex<BTreeMap<u64, NodeRow>>>);
 
 /// The configured name of the machine, else the kernel's boot id, else empty.
-fn machine(config: &Config) -> String {
+fn machine_name(config: &Config) -> String {
     if !config.machine.is_empty() {
         return config.machine.clone();
     }
@@ -97,7 +97,7 @@ impl SeenNodes {
     }
 }
 
-/// Why a peer's frame is rejected.
+/// Why a batch of Raft messages from a peer is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameRefusal {
     #[error("this frame belongs to another cluster")]
@@ -119,17 +119,17 @@ impl From<FrameRefusal> for tonic::Status {
 }
 
 impl Handshake {
-    /// Locks the data directory and reads, or makes, its identity.
+    /// Locks the data directory and loads its identity, creating one if the directory is new.
     ///
     /// # Errors
-    /// [`Error::Identity`]: another process has it, it is damaged, or it belongs to another node or
-    /// cluster.
+    /// Returns [`Error::Identity`] if another process has locked the directory, or if the identity
+    /// is corrupt or belongs to another node or cluster.
     pub fn open(config: &Config) -> Result<Handshake, Error> {
         let failed = |e: crate::identity::DirError| Error::Identity(e.to_string());
         let lock = Lock::acquire(&config.dir).map_err(failed)?;
         let identity = match Identity::load(&RealDisk, &config.dir).map_err(failed)? {
             Some(identity) if identity.state != StoreState::Starting => {
-                check_own(identity, config)?
+                check_identity_matches_config(identity, config)?
             }
             found => {
                 // A store that is still starting holds no data, so it may switch to joining.
@@ -137,7 +137,10 @@ impl Handshake {
                     let incarnation = rand::random();
                     Identity::starting(config.cluster_id, config.node, incarnation, config.shards)
                 };
-                let mut made = found.map_or_else(|| Ok(new()), |found| check_own(found, config))?;
+                let mut made = found.map_or_else(
+                    || Ok(new()),
+                    |found| check_identity_matches_config(found, config),
+                )?;
                 if config.initial_state == InitialState::Existing {
                     made.state = StoreState::Joining;
                 }
@@ -151,13 +154,13 @@ impl Handshake {
             peer_address: config.advertise_peer.as_str().into(),
             client_address: config.advertise_client.as_str().into(),
             zone: config.zone.as_str().into(),
-            machine: machine(config).into(),
+            machine: machine_name(config).into(),
         };
         seen_nodes.insert(config.node, row.clone());
         let settings = Settings {
             dir: config.dir.clone(),
             replication_factor: config.replication_factor,
-            initial_cluster: canonical(&config.initial_cluster),
+            initial_cluster: canonical_initial_cluster(&config.initial_cluster),
             row,
             process: rand::random(),
             _lock: lock,
@@ -168,13 +171,13 @@ impl Handshake {
         };
         let inner = Inner {
             identity,
-            steer_term: 0,
+            control_leader_term: 0,
         };
         Ok(Handshake {
             inner: Arc::new(Mutex::new(inner)),
             settings: Arc::new(settings),
             seen_nodes,
-            news: Arc::new(watch::channel(news).0),
+            membership: Arc::new(watch::channel(news).0),
         })
     }
 
@@ -189,9 +192,9 @@ impl Handshake {
     }
 
     /// Returns the identity included in every frame this node sends.
-    pub fn sender(&self) -> Sender {
+    pub fn sender(&self) -> SenderIdentity {
         let inner = self.lock();
-        Sender {
+        SenderIdentity {
             cluster_id: Bytes::copy_from_slice(&inner.identity.cluster.0),
             node: inner.identity.node,
             incarnation: Bytes::copy_from_slice(&inner.identity.incarnation.to_be_bytes()),
@@ -201,7 +204,7 @@ impl Handshake {
     /// Waits until this node may join the cluster. Returns immediately for an existing member.
     ///
     /// # Errors
-    /// [`Error::Refused`] with a message that says what to do.
+    /// Returns [`Error::Refused`] with a message that explains what to do.
     pub async fn become_member(&self, config: &Config) -> Result<(), Error> {
         if self.lock().identity.state == StoreState::Member {
             return Ok(());
@@ -210,24 +213,26 @@ impl Handshake {
             return self.wait_to_be_added(config).await;
         }
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
-        let mut heard = BTreeMap::new();
+        let mut introductions = BTreeMap::new();
         // The initial nodes do not start at exactly the same time.
         let missing = rpc::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
         loop {
-            let own = self.own();
-            match first_start(&own, &initial, &heard) {
-                FirstStart::BecomeMember { known } => {
+            let own = self.own_introduction();
+            match next_bootstrap_step(&own, &initial, &introductions) {
+                BootstrapStep::BecomeMember { known } => {
                     return self.persist_membership(config, known).await;
                 }
-                FirstStart::Refuse { text } => return Err(Error::Refused(text)),
-                FirstStart::Wait { asking } => {
+                BootstrapStep::Refuse { text } => return Err(Error::Refused(text)),
+                BootstrapStep::Wait {
+                    pending_nodes: asking,
+                } => {
                     for node in asking {
                         let Some(address) = config.initial_cluster.get(&node) else {
                             continue;
                         };
                         match self.introduce(config, node, address).await {
                             Ok(introduction) => {
-                                heard.insert(node, introduction);
+                                introductions.insert(node, introduction);
                             }
                             Err(Error::Refused(text)) => return Err(Error::Refused(text)),
                             Err(error) if missing.record_failure(Instant::now()) => {
@@ -236,7 +241,7 @@ impl Handshake {
                             Err(_) => {}
                         }
                     }
-                    if heard.len() + 1 < initial.len() {
+                    if introductions.len() + 1 < initial.len() {
                         tokio::time::sleep(BOOTSTRAP_RETRY_INTERVAL).await;
                     }
                 }
@@ -258,7 +263,7 @@ impl Handshake {
         let mut inner = self.lock();
         let mut identity = inner.identity.clone();
         identity.state = StoreState::Member;
-        identity.known = known;
+        identity.peer_incarnations = known;
         identity
             .save(&RealDisk, &self.settings.dir)
             .map_err(|e| Error::Identity(e.to_string()))?;
@@ -295,41 +300,43 @@ impl Handshake {
         node: u64,
         address: &str,
     ) -> Result<Introduction, Error> {
-        let heard = |text: String| Error::Recovered(text);
+        let to_error = |text: String| Error::Recovered(text);
         let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
         let call = async {
-            let endpoint = rpc::tls::endpoint(address).map_err(|error| heard(error.to_string()))?;
+            let endpoint =
+                rpc::tls::endpoint(address).map_err(|error| to_error(error.to_string()))?;
             let channel = endpoint
                 .connect_with_connector(connector)
                 .await
-                .map_err(|e| heard(rpc::format_error_chain(&e)))?;
+                .map_err(|e| to_error(rpc::format_error_chain(&e)))?;
             let mut client = PeerClient::new(channel);
             client
                 .introduce(self.to_wire())
                 .await
-                .map_err(|s| heard(s.message().to_owned()))
+                .map_err(|s| to_error(s.message().to_owned()))
         };
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await;
         let wire = answer
-            .map_err(|_| heard("no answer within 3 s".to_owned()))??
+            .map_err(|_| to_error("no answer within 3 s".to_owned()))??
             .into_inner();
         if !wire.refusal.is_empty() {
             return Err(Error::Refused(wire.refusal));
         }
-        let introduction = from_wire(&wire).map_err(|error| heard(error.to_string()))?;
-        self.note(&introduction, &wire);
+        let introduction = from_wire(&wire).map_err(|error| to_error(error.to_string()))?;
+        self.record_seen_node(&introduction, &wire);
         Ok(introduction)
     }
 
-    /// Answers a node that introduces itself.
-    pub fn answer(&self, wire: &v1::Introduction) -> v1::Introduction {
+    /// Checks a peer's introduction (its identity and bootstrap settings) and returns this node's
+    /// own, with `refusal` set if the peer is rejected.
+    pub fn answer_introduction(&self, wire: &v1::Introduction) -> v1::Introduction {
         let mut own = self.to_wire();
         match from_wire(wire) {
-            Ok(asking) => match check_introduction(&self.own(), &asking) {
+            Ok(peer) => match check_introduction(&self.own_introduction(), &peer) {
                 Some(refusal) => own.refusal = refusal,
-                None => match self.removed(&asking) {
+                None => match self.removal_refusal(&peer) {
                     Some(refusal) => own.refusal = refusal,
-                    None => self.note(&asking, wire),
+                    None => self.record_seen_node(&peer, wire),
                 },
             },
             Err(error) => own.refusal = error.to_string(),
@@ -337,10 +344,11 @@ impl Handshake {
         own
     }
 
-    /// Validates the cluster, recipient and sender of a frame.
+    /// Validates the cluster, recipient and sender of a batch of Raft messages. `name` is the node
+    /// name in the sender's certificate.
     ///
     /// # Errors
-    /// Returns the reason, for the sender.
+    /// Returns the reason for rejection, to be sent back to the sender.
     pub fn check_frame(&self, name: &str, frame: &v1::PeerFrame) -> Result<(), FrameRefusal> {
         let inner = self.lock();
         let own = &inner.identity;
@@ -367,24 +375,26 @@ impl Handshake {
         else {
             return Err(FrameRefusal::InvalidIncarnation);
         };
-        match own.contact(frame.from_node, incarnation) {
-            Contact::Known => Ok(()),
-            Contact::First | Contact::Foreign => Err(FrameRefusal::ReusedId(frame.from_node)),
+        match own.check_incarnation(frame.from_node, incarnation) {
+            IncarnationCheck::Known => Ok(()),
+            IncarnationCheck::First | IncarnationCheck::Mismatch => {
+                Err(FrameRefusal::ReusedId(frame.from_node))
+            }
         }
     }
 
-    fn note(&self, of: &Introduction, wire: &v1::Introduction) {
+    fn record_seen_node(&self, introduction: &Introduction, wire: &v1::Introduction) {
         let row = NodeRow {
-            incarnation: of.incarnation.to_be_bytes(),
+            incarnation: introduction.incarnation.to_be_bytes(),
             peer_address: wire.peer_address.as_str().into(),
             client_address: wire.client_address.as_str().into(),
             zone: wire.zone.as_str().into(),
             machine: "".into(),
         };
-        self.seen_nodes.insert(of.node, row);
+        self.seen_nodes.insert(introduction.node, row);
     }
 
-    fn own(&self) -> Introduction {
+    fn own_introduction(&self) -> Introduction {
         let inner = self.lock();
         Introduction::from_identity(
             &inner.identity,
@@ -394,7 +404,7 @@ impl Handshake {
     }
 
     fn to_wire(&self) -> v1::Introduction {
-        let own = self.own();
+        let own = self.own_introduction();
         let state = match own.state {
             StoreState::Starting => v1::StoreState::Starting,
             StoreState::Joining => v1::StoreState::Joining,
@@ -428,7 +438,7 @@ impl Handshake {
     }
 }
 
-fn check_own(identity: Identity, config: &Config) -> Result<Identity, Error> {
+fn check_identity_matches_config(identity: Identity, config: &Config) -> Result<Identity, Error> {
     let refuse = |text: String| Err(Error::Identity(text));
     let dir = config.dir.display();
     if identity.cluster != config.cluster_id {
@@ -452,7 +462,7 @@ fn check_own(identity: Identity, config: &Config) -> Result<Identity, Error> {
     Ok(identity)
 }
 
-fn canonical(initial: &BTreeMap<u64, String>) -> String {
+fn canonical_initial_cluster(initial: &BTreeMap<u64, String>) -> String {
     let each: Vec<String> = initial
         .iter()
         .map(|(id, address)| format!("{id}={address}"))
@@ -470,7 +480,7 @@ enum InvalidIntroduction {
 }
 
 fn from_wire(wire: &v1::Introduction) -> Result<Introduction, InvalidIntroduction> {
-    let sixteen = |what: &'static str, bytes: &Bytes| -> Result<[u8; 16], InvalidIntroduction> {
+    let parse_id = |what: &'static str, bytes: &Bytes| -> Result<[u8; 16], InvalidIntroduction> {
         bytes
             .as_ref()
             .try_into()
@@ -480,13 +490,13 @@ fn from_wire(wire: &v1::Introduction) -> Result<Introduction, InvalidIntroductio
     for k in &wire.known {
         known.insert(
             k.node,
-            u128::from_be_bytes(sixteen("known incarnation", &k.incarnation)?),
+            u128::from_be_bytes(parse_id("known incarnation", &k.incarnation)?),
         );
     }
     Ok(Introduction {
-        cluster: ClusterId(sixteen("cluster id", &wire.cluster_id)?),
+        cluster: ClusterId(parse_id("cluster id", &wire.cluster_id)?),
         node: wire.node,
-        incarnation: u128::from_be_bytes(sixteen("incarnation", &wire.incarnation)?),
+        incarnation: u128::from_be_bytes(parse_id("incarnation", &wire.incarnation)?),
         state: match wire.state() {
             v1::StoreState::Member => StoreState::Member,
             v1::StoreState::Starting => StoreState::Starting,

@@ -48,8 +48,8 @@ impl Health {
 
     fn stop(&self, reason: &str, reopens: bool) {
         self.stopped.send_if_modified(|stopped| {
-            let stands = stopped.is_some() && (reopens || !self.wants_reopen());
-            if stands {
+            let keep_earlier_reason = stopped.is_some() && (reopens || !self.wants_reopen());
+            if keep_earlier_reason {
                 return false;
             }
             tracing::error!(reason, "this replica node stops");
@@ -62,12 +62,12 @@ impl Health {
 
     /// Acts on a row digest comparison. Returns `true` if this node has diverged, in which case it
     /// stops and must not restart.
-    pub fn handle_digest_comparison(&self, group: u32, judgement: &DigestComparison) -> bool {
+    pub fn handle_digest_comparison(&self, group: u32, comparison: &DigestComparison) -> bool {
         let count = |what| {
             metrics::counter!("postroad_digests_differ_total", "who" => what).increment(1);
         };
-        match judgement {
-            DigestComparison::Fine => {}
+        match comparison {
+            DigestComparison::NoMismatch => {}
             DigestComparison::OtherDiffers { index, node } => {
                 count("other");
                 tracing::error!(
@@ -112,7 +112,7 @@ impl Health {
         self.reopen.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Why it stopped, if it did.
+    /// Returns the reason the node stopped, or `None` if it is running.
     pub fn stopped(&self) -> Option<String> {
         self.stopped.borrow().clone()
     }
@@ -122,13 +122,15 @@ impl Health {
         self.stopped.subscribe()
     }
 
-    /// Whether the log kept for lagging followers alone has used up its budget.
+    /// Records whether the log data that is retained only for lagging followers exceeds its disk
+    /// budget.
     pub fn set_over_budget(&self, over: bool) {
         self.over_budget
             .store(over, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// See [`Health::set_over_budget`].
+    /// Returns whether the log data that is retained only for lagging followers exceeds its disk
+    /// budget.
     pub fn over_budget(&self) -> bool {
         self.over_budget.load(std::sync::atomic::Ordering::Relaxed)
     }

@@ -11,7 +11,7 @@ use raft::eraftpb::{Message, MessageType};
 /// Buffer for coalescing Raft heartbeats and their responses.
 #[derive(Default)]
 pub struct Heartbeats {
-    /// The newest of each group and peer.
+    /// The newest heartbeat or heartbeat response for each group and peer.
     held: BTreeMap<(u32, u64), Message>,
 }
 
@@ -26,7 +26,7 @@ impl Heartbeats {
         }
     }
 
-    /// Returns what was held, with the group of each.
+    /// Takes all buffered heartbeats and responses, each with its Raft group.
     pub fn take(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
         let due = std::mem::take(&mut self.held).into_iter();
         due.map(|((group, _), message)| (group, message))

@@ -17,7 +17,8 @@ const HELPER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Helpers(Arc<Inner>);
 
 struct Inner {
-    /// Its reference count is the number of running helpers plus one.
+    /// Cloned by each running helper thread, so its reference count is the number of running
+    /// helpers plus one.
     alive: Arc<()>,
     closing: Arc<AtomicBool>,
     health: Health,
@@ -147,13 +148,13 @@ mod tests {
     fn a_node_that_closes_waits_for_its_helpers() {
         let helpers = Helpers::new(Health::new());
         let (done, ended) = (Arc::new(AtomicBool::new(false)), helpers.clone());
-        let told = done.clone();
+        let done_flag = done.clone();
         let body = move |helper: &Helper| {
             while !helper.should_stop() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             std::thread::sleep(Duration::from_millis(50));
-            told.store(true, Ordering::Relaxed);
+            done_flag.store(true, Ordering::Relaxed);
         };
         helpers.spawn("sweep", body).expect("a thread");
         ended.close();

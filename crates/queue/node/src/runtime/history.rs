@@ -1,9 +1,9 @@
-//! Connects the history to the rest of the node.
+//! Connects the mail event history to the rest of the queue node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::history_service::{Disk, History};
+use crate::history_service::{DiskSpace, History};
 use leader::ClockOffset;
 use queue::Rows;
 use tokio::task::JoinHandle;
@@ -13,8 +13,8 @@ use super::recover::RecoveredState;
 use crate::config::Config;
 use crate::event::LogEvent;
 
-/// Opens the history of the recovered replicas. Entries that are applied again bring back what it
-/// lost in a crash. Blocking.
+/// Opens the event history of the recovered replicas. Events lost in a crash are restored when the
+/// log entries are applied again. Blocking.
 pub(super) fn open(config: &Config, state: &mut RecoveredState) -> Arc<History> {
     let applied: BTreeMap<u32, u64> = state
         .shards
@@ -38,13 +38,13 @@ impl Threads {
         let disk = move |bytes: u64| {
             let _ = log.send(LogEvent::HistoryBytes(bytes));
             let disk = health.disk();
-            Disk {
+            DiskSpace {
                 limit: disk.limit,
                 available: disk.room_for_mail(),
             }
         };
         let history = self.history.clone();
-        tokio::spawn(history.upkeep(
+        tokio::spawn(history.run_maintenance(
             config.node,
             config.tls.clone(),
             self.directory.watch(),

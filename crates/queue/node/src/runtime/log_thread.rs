@@ -22,23 +22,23 @@ use crate::runtime::BodyRepairer;
 /// Maximum bytes per call of the writer. About as much accumulates during a flush.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 
-/// Pause after a write that found no room, before it is tried again: settles free segments in the
-/// meantime.
+/// Delay before retrying a log write that found no disk space. Completed deliveries may free log
+/// segments in the meantime.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Idle time after which the log writes a durability marker for its last batch.
-const IDLE_MARK: Duration = Duration::from_millis(50);
+const DURABILITY_MARKER_DELAY: Duration = Duration::from_millis(50);
 
 /// Divisor of the disk size that gives the default budget for log retained only for lagging
 /// followers, up to [`LOG_BUDGET_MAX`]. Beyond that a snapshot is cheaper, so long-silent followers
 /// are left behind.
-const LOG_BUDGET_SHARE: u64 = 10;
+const LOG_BUDGET_DIVISOR: u64 = 10;
 
-/// Upper bound in bytes for the budget from [`LOG_BUDGET_SHARE`].
+/// Upper bound in bytes for the budget from [`LOG_BUDGET_DIVISOR`].
 const LOG_BUDGET_MAX: u64 = 20 << 30;
 
 /// Interval between disk usage checks.
-const DISK_SCAN: Duration = Duration::from_millis(500);
+const DISK_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// State of the log thread.
 pub struct LogThread {
@@ -49,19 +49,20 @@ pub struct LogThread {
     pub to: Mailboxes,
     pub directory: Directory,
     pub health: super::Health,
-    pub mender: BodyRepairer,
+    pub body_repairer: BodyRepairer,
     /// Live data per segment, as of the last durable state flush.
     pub live: BTreeMap<u64, SegmentLiveData>,
-    /// Index up to which each replica's rows are durable, by the same flush.
+    /// The index up to which each replica's state is durable, as of the last durable state flush.
     pub applied: BTreeMap<u32, u64>,
     /// Whether live data or truncation changed since segments were last released.
     pub may_release: bool,
     /// Configured budget in bytes for log retained for lagging followers.
     pub budget: Option<u64>,
-    /// How long a write may find no room before the replica node closes and opens again.
+    /// How long a write may keep failing for lack of disk space before the replica node closes and
+    /// reopens.
     pub no_space_timeout: Duration,
     /// Configured write rate limit.
-    pub pace: Option<WriteThrottle>,
+    pub write_throttle: Option<WriteThrottle>,
     /// When entries or bodies were last written.
     pub written_at: Instant,
     /// Bytes of the disk used by the metadata store.
@@ -97,25 +98,29 @@ impl WriteThrottle {
 }
 
 /// Retry state of a write that found no space.
-struct Blocked {
+struct BlockedWrite {
     since: Instant,
-    again: Instant,
+    retry_at: Instant,
 }
 
 impl LogThread {
     /// Runs until told to stop, or until the device fails.
     pub fn run(mut self) {
         let mut waiting: VecDeque<WriteTask> = VecDeque::new();
-        let mut blocked: Option<Blocked> = None;
+        let mut blocked: Option<BlockedWrite> = None;
         let mut next_scan = Instant::now();
         loop {
             let now = Instant::now();
             let pause = match &blocked {
-                Some(blocked) => IDLE_MARK.min(blocked.again.saturating_duration_since(now)),
+                Some(blocked) => {
+                    DURABILITY_MARKER_DELAY.min(blocked.retry_at.saturating_duration_since(now))
+                }
                 None if !waiting.is_empty() => Duration::ZERO,
-                // One wake-up marks the last batch; the next ones find nothing to do before the
-                // scan.
-                None if now < self.written_at + 2 * IDLE_MARK => IDLE_MARK,
+                // Shortly after a write, wake up once to write the durability marker for the last
+                // batch. After that, sleep until the next disk scan.
+                None if now < self.written_at + 2 * DURABILITY_MARKER_DELAY => {
+                    DURABILITY_MARKER_DELAY
+                }
                 None => next_scan.saturating_duration_since(now),
             };
             match self.mail.recv_timeout(pause) {
@@ -133,16 +138,18 @@ impl LogThread {
                 }
             }
             if std::mem::take(&mut self.may_release) {
-                self.release();
+                self.release_unused_segments();
             }
             let now = Instant::now();
             if now >= next_scan {
-                next_scan = now + DISK_SCAN;
+                next_scan = now + DISK_SCAN_INTERVAL;
                 self.update_disk_metrics();
             }
-            let waits = blocked.as_ref().is_some_and(|blocked| now < blocked.again);
+            let waits = blocked
+                .as_ref()
+                .is_some_and(|blocked| now < blocked.retry_at);
             let written = if waiting.is_empty() || waits {
-                self.mark()
+                self.write_durability_marker()
             } else {
                 let written = self.write(&mut waiting);
                 self.written_at = Instant::now();
@@ -157,7 +164,10 @@ impl LogThread {
                         self.reopen();
                     }
                     let again = now + NO_SPACE_PAUSE;
-                    blocked = Some(Blocked { since, again });
+                    blocked = Some(BlockedWrite {
+                        since,
+                        retry_at: again,
+                    });
                 }
                 Err(error) => {
                     self.report_if_fatal(&error);
@@ -196,7 +206,7 @@ impl LogThread {
                 self.may_release = true;
             }
             LogEvent::Bodies {
-                pin_owner: who,
+                pin_owner: pin_owner_id,
                 replica,
                 bodies,
                 reply,
@@ -207,7 +217,7 @@ impl LogThread {
                         // Pin before any release, because the metadata does not refer to these
                         // bodies yet.
                         let segments = locations.iter().map(|location| location.segment);
-                        self.segments.pin(who, segments);
+                        self.segments.pin(pin_owner_id, segments);
                     }
                     Err(error) => self.report_if_fatal(error),
                 }
@@ -245,15 +255,15 @@ impl LogThread {
             let begun = Instant::now();
             match self.writer.write(&batch) {
                 Ok(written) => {
-                    if let Some(pace) = &mut self.pace {
+                    if let Some(pace) = &mut self.write_throttle {
                         let over = pace.completion_time(begun, bytes);
                         thread::sleep(over.saturating_duration_since(Instant::now()));
                     }
                     metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
                     metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
                     self.to.raft.handle(RaftEvent::Persisted(written));
-                    // Check immediately, or writes before the next scan could use the space
-                    // reserved for settles.
+                    // Check immediately, or writes before the next scan could use the disk space
+                    // reserved for recording delivery results.
                     self.check_disk_full();
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
@@ -277,12 +287,13 @@ impl LogThread {
 
     /// Writes a durability marker and the STATE records that released segments are waiting for.
     /// These free a full disk, so they are written even while mail is blocked.
-    fn mark(&mut self) -> Result<bool, WriteError> {
+    fn write_durability_marker(&mut self) -> Result<bool, WriteError> {
         let marked = self.writer.mark_if_idle();
         marked.map(|()| true).or_else(|e| self.failed(e))
     }
 
-    /// Reopens the node to drop the blocked writes, so that the recovered log can accept settles.
+    /// Reopens the node to drop the writes blocked by a full disk, so that the recovered log can
+    /// record delivery results and free space.
     fn reopen(&self) {
         self.health.reopen(
             "the queue's disk is full and mail that was under way stands before the settles that would free it; the \
@@ -302,11 +313,11 @@ impl LogThread {
     fn fetch(&self, group: u32, id: u64, entries: &[FetchEntry]) {
         let reader = self.reader.clone();
         let raft = self.to.raft.clone();
-        let mender = self.mender.clone();
+        let mender = self.body_repairer.clone();
         let entries = entries.to_vec();
         // Use a separate thread so that flushes do not wait for a follower's reads. Each follower
         // has one fetch at a time, which bounds the thread count.
-        let nothing = raft.clone();
+        let raft_on_error = raft.clone();
         let spawned = super::helpers::spawn("fetch", &self.health, move || {
             let mut read = Vec::new();
             for entry in entries {
@@ -334,10 +345,10 @@ impl LogThread {
             });
         });
         if let Err(error) = spawned {
-            // Raft asks again.
+            // Report an empty result. Raft requests the entries again.
             tracing::warn!(group, %error, "cannot start a thread to read entries for a follower");
             let entries = Vec::new();
-            nothing.send(RaftEvent::Fetched { group, id, entries });
+            raft_on_error.send(RaftEvent::Fetched { group, id, entries });
         }
     }
 
@@ -349,7 +360,7 @@ impl LogThread {
                 let Some(to) = written.first().copied() else {
                     return;
                 };
-                let pin = self.mender.next_pin();
+                let pin = self.body_repairer.next_pin();
                 self.segments.pin(pin, [to.segment]);
                 let _ = self.to.state.send(StateEvent::BodyRepaired {
                     replica,
@@ -376,12 +387,12 @@ impl LogThread {
 
     /// Stops the node if the write error is fatal.
     fn report_if_fatal(&self, error: &WriteError) {
-        if let Some(reason) = fatal(error) {
+        if let Some(reason) = fatal_stop_reason(error) {
             self.to.raft.send(RaftEvent::Failed(reason));
         }
     }
 
-    fn release(&mut self) {
+    fn release_unused_segments(&mut self) {
         for segment in self.segments.truncatable() {
             if self.live.get(&segment).is_none_or(|live| live.count == 0) {
                 self.segments.release(segment);
@@ -395,17 +406,17 @@ impl LogThread {
         metrics::gauge!("postroad_disk_used_bytes").set(disk.used as f64);
         metrics::gauge!("postroad_disk_limit_bytes").set(disk.limit as f64);
         let lives = |segment| self.live.get(&segment).map_or(0, |live| live.bytes);
-        let kept = self.segments.kept_for_followers(&self.applied, lives);
+        let kept = self.segments.bytes_kept_for_followers(&self.applied, lives);
         metrics::gauge!("postroad_log_kept_for_followers_bytes").set(kept as f64);
-        let usual = (disk.limit / LOG_BUDGET_SHARE).min(LOG_BUDGET_MAX);
+        let default_budget = (disk.limit / LOG_BUDGET_DIVISOR).min(LOG_BUDGET_MAX);
         self.health
-            .set_over_budget(kept > self.budget.unwrap_or(usual));
+            .set_over_budget(kept > self.budget.unwrap_or(default_budget));
     }
 
     /// Checks whether the disk is full and publishes any change.
     fn check_disk_full(&mut self) -> DiskUsage {
-        let disk = self.segments.disk();
-        if self.directory.own_full() != disk.full {
+        let disk = self.segments.disk_usage();
+        if self.directory.is_own_disk_full() != disk.full {
             if disk.full {
                 tracing::warn!(
                     used = disk.used,
@@ -420,9 +431,9 @@ impl LogThread {
                 );
             }
         }
-        if self.directory.own_full() != disk.full {
+        if self.directory.is_own_disk_full() != disk.full {
             self.directory.set_own_full(disk.full);
-            let (node, full) = (self.directory.own(), disk.full);
+            let (node, full) = (self.directory.own_node_id(), disk.full);
             self.to.raft.send(RaftEvent::Full { node, full });
         }
         self.health.set_disk(disk);
@@ -432,7 +443,7 @@ impl LogThread {
     /// Writes the remaining tasks before a clean shutdown.
     fn finish(mut self, mut waiting: VecDeque<WriteTask>) {
         if let Err(error) = self.write(&mut waiting)
-            && let Some(reason) = fatal(&error)
+            && let Some(reason) = fatal_stop_reason(&error)
         {
             tracing::error!(reason, "the last write failed");
         }
@@ -441,7 +452,7 @@ impl LogThread {
 }
 
 /// Returns the stop reason for a fatal write error, or `None` if the disk was only full.
-fn fatal(error: &WriteError) -> Option<String> {
+fn fatal_stop_reason(error: &WriteError) -> Option<String> {
     match error {
         WriteError::NoSpace { .. } => None,
         // Pages are marked clean after a failed flush: a retry would succeed without the data

@@ -1,5 +1,6 @@
-//! The threads of a queue node, and the tasks that work beside them.
+//! Starts and stops the threads and background tasks of a queue node.
 
+mod body_repair;
 mod collect_thread;
 mod control;
 mod handshake;
@@ -8,16 +9,15 @@ mod heartbeats;
 mod helpers;
 mod history;
 mod log_thread;
-mod mend;
+pub mod placement_sync;
 pub mod quarantine;
-mod questions;
+mod queries;
 mod raft_thread;
 mod recover;
 mod replicas;
 mod snapshots;
 mod state;
 mod state_outbox;
-pub mod steer;
 mod ticks;
 
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+pub use body_repair::{BodyRepairer, CONCURRENT_FETCHES_MAX, FetchError, digest};
 pub use handshake::{Handshake, SeenNodes};
 pub use health::Health;
 pub use helpers::{Helper, Helpers};
-pub use mend::{BodyRepairer, FETCHES_AT_ONCE, FetchError, digest};
-pub use questions::read_piece;
+pub use placement_sync::PlacementHandler;
+pub use queries::read_piece;
 pub use snapshots::Snapshots;
 pub use state::track_body_locations;
-pub use steer::SteerHandler;
 
 use crate::config::{Config, Error};
 use crate::config_broadcaster::ConfigBroadcaster;
@@ -59,16 +59,17 @@ pub enum StopReason {
     Reopen,
 }
 
-/// The threads of a node and how to reach them.
+/// The running threads of a queue node, with the channels and handles used to communicate with
+/// them.
 pub struct Threads {
-    pub mail: Mailboxes,
+    pub mailboxes: Mailboxes,
     pub directory: Directory,
     pub health: Health,
     pub reader: wal::LogReader,
     pub peers: Peers,
-    pub orders: watch::Receiver<Option<Arc<control::Orders>>>,
+    pub orders: watch::Receiver<Option<Arc<control::PlacementOrders>>>,
     pub bodies: BodyReader,
-    pub mender: BodyRepairer,
+    pub body_repairer: BodyRepairer,
     pub history: Arc<crate::history_service::History>,
     pub log: mpsc::Sender<crate::event::LogEvent>,
     collect: mpsc::Sender<CollectEvent>,
@@ -79,7 +80,7 @@ pub struct Threads {
 }
 
 impl Threads {
-    /// Recovers the log and the rows, and starts the threads on them.
+    /// Recovers the Raft log and the metadata store from disk, then starts the node's threads.
     pub async fn start(
         config: &Config,
         handshake: &Handshake,
@@ -125,7 +126,7 @@ impl Threads {
         );
         metrics::gauge!("postroad_log_damaged_bodies").set(recovered.damaged.len() as f64);
         for it in &recovered.damaged {
-            mender.report(group_of(it.group), it.index, it.location);
+            mender.report_corrupt(group_of(it.group), it.index, it.location);
         }
         for (group, voters) in &recovered.voters {
             directory.set_voters(*group, voters.clone());
@@ -179,13 +180,13 @@ impl Threads {
             .map(|(id, group)| (*id, store.durable_applied(group.log_group())))
             .collect();
         let raft_thread = raft_thread::RaftThread {
-            durable,
+            durable_applied: durable,
             groups: recovered.groups,
-            ticks: ticks::Ticks::new(Instant::now()),
+            ticks: ticks::TickScheduler::new(Instant::now()),
             heartbeats: heartbeats::Heartbeats::default(),
-            applied: applied_mail,
+            applied_updates: applied_mail,
             stopping: false,
-            state: state_outbox::StateOutbox::new(mail.state.clone()),
+            state_outbox: state_outbox::StateOutbox::new(mail.state.clone()),
             led_groups: std::collections::BTreeSet::new(),
             log: log.clone(),
             peers: peers.clone(),
@@ -203,12 +204,12 @@ impl Threads {
             to: mail.clone(),
             directory: directory.clone(),
             health: health.clone(),
-            mender: mender.clone(),
+            body_repairer: mender.clone(),
             live: recovered.state.store.segments_live(),
             applied: recovered.state.store.all_applied(),
             may_release: true,
             budget: config.retention.log_bytes,
-            pace: config
+            write_throttle: config
                 .disk_bytes_per_second
                 .map(log_thread::WriteThrottle::new),
             no_space_timeout,
@@ -247,7 +248,7 @@ impl Threads {
             helpers::spawn("state", &health, move || state_thread.run())?,
             helpers::spawn("collect", &health, move || collect_thread.run())?,
             helpers::spawn("headers", &health, move || {
-                questions::read_headers(
+                queries::read_headers(
                     &header_reader,
                     &header_mender,
                     &header_reads,
@@ -256,14 +257,14 @@ impl Threads {
             })?,
         ];
         Ok(Threads {
-            mail,
+            mailboxes: mail,
             directory,
             health,
             reader,
             peers,
             orders,
             bodies,
-            mender,
+            body_repairer: mender,
             history,
             log,
             collect,
@@ -274,17 +275,18 @@ impl Threads {
         })
     }
 
-    /// Gives leadership away when there is somebody to give it to, and waits for the threads.
+    /// Stops the node's threads and waits for them to exit. If `hand_over` is set, first transfers
+    /// Raft leadership to other nodes where possible.
     pub async fn shutdown(self, hand_over: bool) -> Result<StopReason, Error> {
         if hand_over && self.health.stopped().is_none() {
-            self.mail.raft.send(RaftEvent::HandOver);
+            self.mailboxes.raft.send(RaftEvent::HandOver);
             let until = Instant::now() + LEADERSHIP_TRANSFER_TIMEOUT;
             while Instant::now() < until && self.directory.leads_any() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
-        self.mail.raft.send(RaftEvent::Stop);
-        let _ = self.mail.state.send(crate::event::StateEvent::Stop);
+        self.mailboxes.raft.send(RaftEvent::Stop);
+        let _ = self.mailboxes.state.send(crate::event::StateEvent::Stop);
         let _ = self.collect.send(CollectEvent::Stop);
         let (threads, snapshots, helpers) = (self.threads, self.snapshots, self.helpers);
         let history = self.history;
@@ -298,7 +300,8 @@ impl Threads {
             history.close() && ended
         });
         let ended = match tokio::time::timeout(THREAD_SHUTDOWN_TIMEOUT, joined).await {
-            // Helpers that still use the store matter only if the node is to reopen.
+            // Helper threads that still use the store are a problem only if the node is going to
+            // reopen it.
             Ok(helpers) => helpers.is_ok_and(|ended| ended) || !self.health.wants_reopen(),
             Err(_) => false,
         };

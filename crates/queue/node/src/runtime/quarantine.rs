@@ -7,15 +7,15 @@ use std::path::Path;
 
 use crate::config::Error;
 
-/// The marker file. Contains the human-readable reason.
-const FILE: &str = "QUARANTINED";
+/// Name of the quarantine marker file, which contains the human-readable reason.
+const MARKER_FILE: &str = "QUARANTINED";
 
 /// Rejects a quarantined data directory.
 ///
 /// # Errors
 /// [`Error::Identity`] with the recorded reason.
 pub fn check(dir: &Path) -> Result<(), Error> {
-    let path = dir.join(FILE);
+    let path = dir.join(MARKER_FILE);
     // The content may be corrupt. Only the file's existence matters, so decode the reason lossily.
     match fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -33,8 +33,8 @@ pub fn check(dir: &Path) -> Result<(), Error> {
 
 /// Quarantines a data directory. If this fails, the digest comparison detects the divergence again
 /// a few minutes after a restart.
-pub fn mark(dir: &Path, reason: &str) {
-    let path = dir.join(FILE);
+pub fn write_marker(dir: &Path, reason: &str) {
+    let path = dir.join(MARKER_FILE);
     let written = fs::File::create(&path).and_then(|mut file| {
         file.write_all(reason.as_bytes())?;
         file.sync_all()?;
@@ -53,12 +53,12 @@ mod tests {
     fn quarantine_persists_and_reports_reason() {
         let dir = tempfile::tempdir().expect("a directory");
         check(dir.path()).expect("nothing is wrong with it");
-        mark(dir.path(), "its rows differ from those of nodes [2, 3]");
+        write_marker(dir.path(), "its rows differ from those of nodes [2, 3]");
         let refused = check(dir.path()).expect_err("it was put aside");
         assert!(refused.to_string().contains("nodes [2, 3]"), "{refused}");
         let mut rotten = b"its rows differ from those of nodes [2, 3]".to_vec();
         rotten[4] ^= 0x80;
-        fs::write(dir.path().join(FILE), rotten).expect("it is written");
+        fs::write(dir.path().join(MARKER_FILE), rotten).expect("it is written");
         let refused = check(dir.path()).expect_err("no text, and put aside all the same");
         assert!(refused.to_string().contains("nodes [2, 3]"), "{refused}");
     }

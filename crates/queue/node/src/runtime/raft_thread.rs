@@ -1,5 +1,5 @@
-//! The Raft groups of a node. They run in the Raft thread or in a sender's ([`crate::mailbox`]),
-//! and never block on disk.
+//! Drives the Raft groups of a node. The code runs on the Raft thread or inline on the thread that
+//! sends an event ([`crate::mailbox`]), and never blocks on disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -10,12 +10,12 @@ use leader::{ProposalFailure, Ticket};
 use proto::v1;
 use proto::v1::AppendOutcome;
 use queue::control::{CONTROL_GROUP, group_of, node_of};
-use replica::node::{Ack, Action, Group, GroupStatus, Input, Role, SnapshotAction};
+use replica::node::{AckMode, Action, Group, GroupStatus, Input, Role, SnapshotAction};
 
 use super::Snapshots;
 use super::heartbeats::Heartbeats;
 use super::state_outbox::StateOutbox;
-use super::ticks::{BEAT_TICKS, Tick, Ticks};
+use super::ticks::{TICKS_PER_HEARTBEAT, Tick, TickScheduler};
 use crate::directory::Directory;
 use crate::event::{AppendReply, LogEvent, RaftEvent, SnapshotWork, StateEvent};
 use crate::mailbox::Worker;
@@ -24,14 +24,14 @@ use crate::peer::Peers;
 /// State of the Raft thread.
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
-    pub ticks: Ticks,
+    pub ticks: TickScheduler,
     pub heartbeats: Heartbeats,
-    /// Applied index per group, from the state thread. Polled before each event and tick; does not
-    /// wake this thread.
-    pub applied: Receiver<(u32, u64)>,
-    /// Whether to stop after the current round.
+    /// Receives `(group, applied index)` updates from the state thread. Polled before each event
+    /// and tick. An update does not wake the Raft thread.
+    pub applied_updates: Receiver<(u32, u64)>,
+    /// Whether to stop after the current batch of events.
     pub stopping: bool,
-    pub state: StateOutbox,
+    pub state_outbox: StateOutbox,
     /// The groups that this node leads.
     pub led_groups: BTreeSet<u32>,
     pub log: Sender<LogEvent>,
@@ -40,7 +40,7 @@ pub struct RaftThread {
     pub directory: Directory,
     pub health: super::Health,
     /// Durable applied index per group, as of the last state flush.
-    pub durable: BTreeMap<u32, u64>,
+    pub durable_applied: BTreeMap<u32, u64>,
     /// Nodes with a full disk.
     pub disk_full_nodes: BTreeSet<u64>,
     /// Reply channels for proposals that are acknowledged at commit.
@@ -49,31 +49,31 @@ pub struct RaftThread {
 
 impl Worker<RaftEvent> for RaftThread {
     fn round(&mut self, events: Vec<RaftEvent>) -> ControlFlow<(), Instant> {
-        let overdue = self.ticks.overdue(Instant::now());
+        let overdue = self.ticks.take_overdue(Instant::now());
         (0..overdue).for_each(|_| self.tick());
         for event in events {
             self.handle_event(event);
         }
-        let tick = self.ticks.due(Instant::now());
+        let tick = self.ticks.take_due(Instant::now());
         if tick.is_some() {
             self.tick();
         }
         self.drain();
-        if tick == Some(Tick::Beat) {
+        if tick == Some(Tick::Heartbeat) {
             self.peers.send(self.heartbeats.take());
             let mut groups = self.groups.values();
-            if !groups.any(|group| group.may_campaign_within(BEAT_TICKS)) {
+            if !groups.any(|group| group.may_campaign_within(TICKS_PER_HEARTBEAT)) {
                 self.ticks.defer();
             }
         }
         if tick.is_some() || overdue > 0 {
-            self.state.flush();
+            self.state_outbox.flush();
         }
         if self.stopping {
             self.stop();
             return ControlFlow::Break(());
         }
-        ControlFlow::Continue(self.ticks.wake())
+        ControlFlow::Continue(self.ticks.next_wakeup())
     }
 }
 
@@ -86,7 +86,7 @@ impl RaftThread {
     }
 
     fn poll_applied(&mut self) {
-        while let Ok((group, index)) = self.applied.try_recv() {
+        while let Ok((group, index)) = self.applied_updates.try_recv() {
             self.input(group, Input::Applied { index });
         }
     }
@@ -123,7 +123,7 @@ impl RaftThread {
                 self.input(group, Input::Fetched { id, entries })
             }
             RaftEvent::Durable { group, applied } => {
-                self.durable.insert(group, applied);
+                self.durable_applied.insert(group, applied);
                 let over_budget = self.health.over_budget();
                 self.input(
                     group,
@@ -153,7 +153,7 @@ impl RaftThread {
                 let reports = self
                     .groups
                     .values()
-                    .map(|g| super::replicas::report(&g.status()));
+                    .map(|g| super::replicas::build_replica_report(&g.status()));
                 let _ = reply.send(reports.collect());
             }
             RaftEvent::Locate {
@@ -169,7 +169,8 @@ impl RaftThread {
                 false => self.snapshots.handle_orphaned(group, input),
             },
             RaftEvent::Status(reply) => {
-                let durable = |s: &GroupStatus| self.durable.get(&s.group).copied().unwrap_or(0);
+                let durable =
+                    |s: &GroupStatus| self.durable_applied.get(&s.group).copied().unwrap_or(0);
                 let status = |g: &Group| {
                     let s = g.status();
                     status(&s, durable(&s), &self.snapshots)
@@ -213,8 +214,8 @@ impl RaftThread {
                 match action {
                     Action::Write(task) => writes.push(task),
                     Action::Apply(committed) => entries.extend(committed),
-                    Action::Committed { ticket, index, ack } => {
-                        if ack == Ack::Commit {
+                    Action::CommittedEntry { ticket, index, ack } => {
+                        if ack == AckMode::Commit {
                             self.reply(ticket, AppendOutcome::Created, id);
                         }
                         tickets.push((index, ticket));
@@ -238,12 +239,13 @@ impl RaftThread {
         &mut self,
         group: u32,
         tickets: &mut Vec<(u64, Ticket)>,
-        entries: &mut Vec<replica::node::Committed>,
+        entries: &mut Vec<replica::node::CommittedEntry>,
     ) {
         if tickets.is_empty() && entries.is_empty() {
             return;
         }
-        // Raft does not campaign until a membership change is applied.
+        // Forward membership changes immediately, because Raft does not start an election until
+        // they are applied.
         let changes_members = entries
             .iter()
             .any(|entry| entry.kind != wal::EntryKind::Normal);
@@ -251,7 +253,7 @@ impl RaftThread {
             || !tickets.is_empty()
             || group == CONTROL_GROUP
             || self.led_groups.contains(&group);
-        let size = |entry: &replica::node::Committed| {
+        let size = |entry: &replica::node::CommittedEntry| {
             entry
                 .context
                 .as_ref()
@@ -264,11 +266,11 @@ impl RaftThread {
             tickets: std::mem::take(tickets),
             entries: std::mem::take(entries),
         };
-        // A follower's entries are applied with the next event, or with the next heartbeat at the
-        // latest.
+        // A follower's entries are not urgent. They are sent to the state thread with the next
+        // event, or at the next heartbeat at the latest.
         match is_awaited {
-            true => self.state.send(event),
-            false => self.state.hold(event, bytes),
+            true => self.state_outbox.send(event),
+            false => self.state_outbox.buffer(event, bytes),
         }
     }
 
@@ -277,7 +279,7 @@ impl RaftThread {
         id: u32,
         action: Action,
         tickets: &mut Vec<(u64, Ticket)>,
-        entries: &mut Vec<replica::node::Committed>,
+        entries: &mut Vec<replica::node::CommittedEntry>,
     ) {
         match action {
             Action::Send(mut messages) => {
@@ -301,7 +303,7 @@ impl RaftThread {
                     true => self.led_groups.insert(id),
                     false => self.led_groups.remove(&id),
                 };
-                self.state.send(StateEvent::Role {
+                self.state_outbox.send(StateEvent::Role {
                     group: id,
                     leader,
                     term,
@@ -319,7 +321,7 @@ impl RaftThread {
                 self.directory
                     .set_voters(id, members.voters.iter().map(|p| node_of(*p)).collect());
                 self.notify_full_disks(id);
-                self.state.send(StateEvent::ConfChanged {
+                self.state_outbox.send(StateEvent::ConfChanged {
                     group: id,
                     index,
                     members,
@@ -342,7 +344,7 @@ impl RaftThread {
             // Handled by the caller.
             Action::Write(_)
             | Action::Apply(_)
-            | Action::Committed { .. }
+            | Action::CommittedEntry { .. }
             | Action::Abort { .. } => {}
         }
     }
@@ -362,12 +364,12 @@ impl RaftThread {
             SnapshotAction::Drop { id } => return self.snapshots.cancel_outgoing(id),
             SnapshotAction::Discard { id } => return self.snapshots.discard_later(group, id),
         };
-        self.state.send(StateEvent::Snapshot { group, work });
+        self.state_outbox.send(StateEvent::Snapshot { group, work });
     }
 
     fn fail_proposal(&mut self, group: u32, ticket: Ticket, failure: ProposalFailure) {
         self.reply(ticket, failure.append_outcome(), group);
-        self.state.send(StateEvent::Failed {
+        self.state_outbox.send(StateEvent::Failed {
             group,
             ticket,
             reason: failure,
@@ -392,7 +394,7 @@ impl RaftThread {
         }
         self.drain();
         let _ = self.log.send(LogEvent::Stop);
-        self.state.send(StateEvent::Stop);
+        self.state_outbox.send(StateEvent::Stop);
     }
 }
 

@@ -6,14 +6,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use queue::control::{Placement, first_peers};
+use queue::control::{Placement, initial_placements};
 
-use super::mend::DAMAGED_MAX;
+use super::body_repair::DAMAGED_MAX;
 use crate::config::{Config, Error, InitialState};
 use queue::control::{group_of, log_group, node_of, peer_of};
 use replica::collect::BodyIndex as _;
 use replica::node::{Group, GroupConfig, Membership};
-use replica::state::{GroupState, Store, StoreConfig, StoreError};
+use replica::state::{GroupState, MetadataStore, StoreConfig, StoreError};
 use replica::storage::{CacheBudget, GroupLog, LogGapError};
 use wal::{
     DamagedEntry, Log, LogConfig, LogReader, LogWriter, RecoveredGroup, WriteError, WriteTask,
@@ -22,15 +22,16 @@ use wal::{
 /// Size in bytes of the entry cache shared by all groups on a node.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Rows per batch when scanning for bodies in missing segments.
+/// Number of body location records read per batch when scanning for bodies in missing log segments.
 const SCAN_BATCH_ROWS: usize = 4_096;
 
-/// Sentinel replica tombstone that marks a directory as initialized. No group has this number.
+/// Reserved replica ID that is recorded as removed to mark a data directory as initialized. No Raft
+/// group uses this ID.
 const INITIALIZED_MARKER: u32 = u32::MAX;
 
-/// Initial state of the state thread.
+/// The state recovered from disk that the state thread starts with.
 pub struct RecoveredState {
-    pub store: Store,
+    pub store: MetadataStore,
     pub control: Option<GroupState>,
     pub shards: BTreeMap<u32, GroupState>,
     /// The placement version at which each replica was created, by log group ID.
@@ -53,13 +54,16 @@ pub struct Recovered {
 
 /// Initializes the log of a store that joins the cluster for the first time. Blocking.
 pub fn initialize_log(config: &Config, incarnation: u128) -> Result<(), Error> {
-    create_initial_replicas(config, &Store::open(&config.dir, StoreConfig::default())?)?;
+    create_initial_replicas(
+        config,
+        &MetadataStore::open(&config.dir, StoreConfig::default())?,
+    )?;
     let mut log_config = log_config(config, incarnation);
     // The log is opened only briefly. No background thread may still be preparing segments when it
     // is reopened.
     log_config.background = false;
     let (mut writer, _, _) = Log::open(&config.dir.join("log"), log_config)?;
-    writer.begin().map_err(|e| match e {
+    writer.initialize().map_err(|e| match e {
         WriteError::NoSpace { .. } => Error::Store(StoreError::NoSpace(
             "the log cannot be begun: there is no room for its first segment".to_owned(),
         )),
@@ -96,9 +100,9 @@ pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
 }
 
 /// Builds the error for a panic during recovery. The metadata store may panic on corrupt files.
-pub fn panic_error(config: &Config, how: &str) -> Error {
+pub fn panic_error(config: &Config, panic_message: &str) -> Error {
     let text = format!(
-        "recovery of {} failed ({how}; its message stands above): what is on the disk cannot be used. Keep the directory for \
+        "recovery of {} failed ({panic_message}; its message stands above): what is on the disk cannot be used. Keep the directory for \
          inspection, remove this node from the cluster and add a new node id on an empty directory; the other replicas \
          have the mail and keep serving",
         config.dir.display()
@@ -112,7 +116,7 @@ pub fn panic_error(config: &Config, how: &str) -> Error {
 /// Opens the metadata before the log, because the applied indexes determine which log damage is
 /// repairable.
 fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
-    let store = Store::open(&config.dir, StoreConfig::default())?;
+    let store = MetadataStore::open(&config.dir, StoreConfig::default())?;
     let replicas = store.replicas()?;
     if replicas.is_empty() {
         return Err(Error::Recovered(format!(
@@ -141,7 +145,9 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
         )));
     }
     log_torn_tail(&found);
-    found.damaged.extend(lost(&store, &writer)?);
+    found
+        .damaged
+        .extend(find_bodies_in_missing_segments(&store, &writer)?);
     let budget = CacheBudget::new(CACHE_BYTES);
     let mut groups = BTreeMap::new();
     let mut voters = BTreeMap::new();
@@ -151,9 +157,9 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
         let state = store.group(replica)?;
         let recovered = found.groups.entry(replica).or_default();
         finish_install(&store, replica, state.applied(), recovered, &mut writer)?;
-        let members = members(&state)?;
+        let members = read_membership(&state)?;
         voters.insert(id, members.voters.iter().map(|p| node_of(*p)).collect());
-        let group = group(
+        let group = build_raft_group(
             config,
             replica,
             recovered,
@@ -188,10 +194,15 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     })
 }
 
-/// Finds bodies in missing segments. The log does not notice a missing segment that is fully
-/// truncated or was written by the collector, but rows may still reference it. Rows are not indexed
-/// by segment, so all are scanned if any segment is missing.
-fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<DamagedEntry>, StoreError> {
+/// Returns the message bodies that were stored in log segments whose files are missing.
+///
+/// The log does not notice a missing segment that is fully truncated or was written by the garbage
+/// collector, but queued messages may still refer to it. Body locations are not indexed by segment,
+/// so all are scanned if any segment is missing.
+fn find_bodies_in_missing_segments(
+    store: &MetadataStore,
+    writer: &LogWriter,
+) -> Result<Vec<DamagedEntry>, StoreError> {
     let there: BTreeSet<u64> = writer.segments().list().iter().map(|it| it.id).collect();
     let mut missing = store.segments_live();
     missing.retain(|segment, _| !there.contains(segment));
@@ -224,7 +235,7 @@ fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<DamagedEntry>, StoreErr
             index,
             term: 0,
             location,
-            copy: true,
+            is_copy: true,
         }));
         if damaged.len() >= DAMAGED_MAX {
             return Ok(damaged);
@@ -232,10 +243,10 @@ fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<DamagedEntry>, StoreErr
     }
 }
 
-fn log_torn_tail(found: &wal::RecoveredLog) {
-    if found.torn_bytes > 0 {
+fn log_torn_tail(recovered: &wal::RecoveredLog) {
+    if recovered.torn_bytes > 0 {
         tracing::info!(
-            octets = found.torn_bytes,
+            octets = recovered.torn_bytes,
             "an unacknowledged end of the log was dropped"
         );
     }
@@ -244,14 +255,16 @@ fn log_torn_tail(found: &wal::RecoveredLog) {
 /// Completes an interrupted snapshot install. A crash between installing the rows and resetting the
 /// log leaves a short or conflicting log, which is then reset to the snapshot.
 fn finish_install(
-    store: &Store,
+    store: &MetadataStore,
     replica: u32,
     applied: (u64, u64),
-    found: &mut RecoveredGroup,
+    recovered: &mut RecoveredGroup,
     writer: &mut LogWriter,
 ) -> Result<(), Error> {
     // If later entries were applied, the log reset was already durable.
-    if store.installed(replica)? != Some(applied) || found.term_of(applied.0) == Some(applied.1) {
+    if store.installed_snapshot(replica)? != Some(applied)
+        || recovered.term_of(applied.0) == Some(applied.1)
+    {
         return Ok(());
     }
     tracing::info!(
@@ -273,21 +286,21 @@ fn finish_install(
         )),
         fatal => Error::Stopped(fatal.to_string()),
     })?;
-    found.truncated = applied;
-    found.entries.clear();
-    found.hard_state.commit = found.hard_state.commit.max(applied.0);
+    recovered.truncated = applied;
+    recovered.entries.clear();
+    recovered.hard_state.commit = recovered.hard_state.commit.max(applied.0);
     Ok(())
 }
 
 /// Creates the initial replicas of a new store. All bootstrap nodes compute the same placement. A
 /// node added later gets its replicas from the control group.
-fn create_initial_replicas(config: &Config, store: &Store) -> Result<(), Error> {
+fn create_initial_replicas(config: &Config, store: &MetadataStore) -> Result<(), Error> {
     if !store.replicas()?.is_empty() {
         return Ok(());
     }
     if config.initial_state == InitialState::New {
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
-        for (group, placement) in first_peers(&initial, &config.cluster()) {
+        for (group, placement) in initial_placements(&initial, &config.cluster()) {
             if let Some(peer) = placement.peer_on(config.node) {
                 let members = initial_membership(&placement);
                 let row = replica::wire::members::to_bytes(&members);
@@ -307,13 +320,13 @@ pub fn initial_membership(placement: &Placement) -> Membership {
     }
 }
 
-fn members(state: &GroupState) -> Result<Membership, Error> {
+fn read_membership(state: &GroupState) -> Result<Membership, Error> {
     let row = state.conf_state();
     replica::wire::members::from_bytes(&row)
         .map_err(|e| Error::Recovered(format!("group {}: its members: {e}", state.group())))
 }
 
-fn group(
+fn build_raft_group(
     config: &Config,
     replica: u32,
     recovered: &RecoveredGroup,

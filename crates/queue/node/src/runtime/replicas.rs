@@ -27,27 +27,29 @@ impl RaftThread {
         }
     }
 
-    /// Removes a replica. Pending proposals are answered first, and the state thread is notified
-    /// after the replica's last event.
+    /// Removes a replica from this node. Pending proposals are answered first, and the state thread
+    /// is notified after the replica's last event.
     ///
-    /// A replica stays as long as a leader depends on it: the control group's leader may be
-    /// partitioned, and a leader with an older plan may have undone a change that looked complete.
+    /// The replica is kept while its group's leader still depends on it. The control group's leader
+    /// may be partitioned, and a group leader with an outdated placement plan may have undone a
+    /// membership change that looked complete.
     pub(super) fn destroy(&mut self, id: u32, peer: u64) {
         if let Some(group) = self.groups.get_mut(&id)
             && group.peer() == peer
         {
             if group.is_needed() {
-                self.state.send(StateEvent::Needed { group: id });
+                self.state_outbox.send(StateEvent::Needed { group: id });
                 return;
             }
             group.handle(Input::Stop);
             self.drain();
             self.groups.remove(&id);
-            self.durable.remove(&id);
+            self.durable_applied.remove(&id);
             self.led_groups.remove(&id);
             self.directory.forget_group(id);
         }
-        self.state.send(StateEvent::Destroyed { group: id, peer });
+        self.state_outbox
+            .send(StateEvent::Destroyed { group: id, peer });
     }
 }
 
@@ -67,7 +69,7 @@ pub fn set_disk_full(group: &mut Group, node: u64, full: bool) {
 }
 
 /// Builds a replica's status report for the control group's leader.
-pub fn report(s: &GroupStatus) -> v1::ReplicaReport {
+pub fn build_replica_report(s: &GroupStatus) -> v1::ReplicaReport {
     let peers = s.peers.iter().map(|p| v1::PeerReport {
         peer: p.peer,
         matched: p.matched,

@@ -5,45 +5,45 @@ use std::sync::mpsc::Sender;
 
 use crate::event::StateEvent;
 
-/// Maximum entry bytes buffered. Small relative to a replica's unapplied limit, so a new leader
-/// catches up quickly.
-const HELD_BYTES_MAX: u64 = 1 << 20;
+/// Maximum bytes of log entries buffered before they are sent to the state thread. Small relative
+/// to a replica's limit on unapplied bytes, so that a new leader catches up quickly.
+const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// Buffers events for the state thread, preserving their order.
 pub struct StateOutbox {
     to: Sender<StateEvent>,
-    held: Vec<StateEvent>,
-    held_bytes: u64,
+    buffered: Vec<StateEvent>,
+    buffered_bytes: u64,
 }
 
 impl StateOutbox {
     pub fn new(to: Sender<StateEvent>) -> StateOutbox {
         StateOutbox {
             to,
-            held: Vec::new(),
-            held_bytes: 0,
+            buffered: Vec::new(),
+            buffered_bytes: 0,
         }
     }
 
     /// Sends all buffered events, then `event`.
     pub fn send(&mut self, event: StateEvent) {
-        self.held.push(event);
+        self.buffered.push(event);
         self.flush();
     }
 
     /// Buffers an event with `bytes` of entries until the next send.
-    pub fn hold(&mut self, event: StateEvent, bytes: u64) {
-        self.held.push(event);
-        self.held_bytes += bytes;
-        if self.held_bytes >= HELD_BYTES_MAX {
+    pub fn buffer(&mut self, event: StateEvent, bytes: u64) {
+        self.buffered.push(event);
+        self.buffered_bytes += bytes;
+        if self.buffered_bytes >= BUFFERED_BYTES_MAX {
             self.flush();
         }
     }
 
     /// Sends all buffered events.
     pub fn flush(&mut self) {
-        self.held_bytes = 0;
-        for event in self.held.drain(..) {
+        self.buffered_bytes = 0;
+        for event in self.buffered.drain(..) {
             // The state thread may have exited.
             let _ = self.to.send(event);
         }
@@ -64,12 +64,12 @@ mod tests {
             _ => 0,
         };
         let received = || mailbox.try_iter().map(number).collect::<Vec<u32>>();
-        outbox.hold(event(1), HELD_BYTES_MAX - 1);
+        outbox.buffer(event(1), BUFFERED_BYTES_MAX - 1);
         assert!(received().is_empty());
         outbox.send(event(2));
-        outbox.hold(event(3), HELD_BYTES_MAX - 1);
+        outbox.buffer(event(3), BUFFERED_BYTES_MAX - 1);
         assert_eq!(received(), [1, 2]);
-        outbox.hold(event(4), 1);
+        outbox.buffer(event(4), 1);
         assert_eq!(received(), [3, 4]);
     }
 }

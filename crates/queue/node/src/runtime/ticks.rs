@@ -9,15 +9,15 @@ use replica::node::{ELECTION_TICKS, TICK_MS};
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
 /// Ticks per heartbeat interval (200 ms).
-pub const BEAT_TICKS: usize = 4;
+pub const TICKS_PER_HEARTBEAT: usize = 4;
 
 // Two consecutive heartbeats may be lost before a follower campaigns or a leader steps down.
-const _: () = assert!(3 * BEAT_TICKS < ELECTION_TICKS.start);
+const _: () = assert!(3 * TICKS_PER_HEARTBEAT < ELECTION_TICKS.start);
 
 /// Schedules Raft ticks and heartbeats.
-pub struct Ticks {
+pub struct TickScheduler {
     next: Instant,
-    since_beat: usize,
+    ticks_since_heartbeat: usize,
     /// Whether ticks before the next heartbeat skip waking the thread.
     deferred: bool,
 }
@@ -26,15 +26,15 @@ pub struct Ticks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tick {
     Plain,
-    Beat,
+    Heartbeat,
 }
 
-impl Ticks {
-    /// The first tick is due at `now`.
-    pub fn new(now: Instant) -> Ticks {
-        Ticks {
+impl TickScheduler {
+    /// Creates a scheduler whose first tick is due at `now`.
+    pub fn new(now: Instant) -> TickScheduler {
+        TickScheduler {
             next: now,
-            since_beat: 0,
+            ticks_since_heartbeat: 0,
             deferred: false,
         }
     }
@@ -45,38 +45,38 @@ impl Ticks {
     }
 
     /// Consumes the deferred ticks that are overdue and returns their count.
-    pub fn overdue(&mut self, now: Instant) -> usize {
-        let before = self.since_beat;
-        while self.waiting() > 0 && now >= self.next {
-            self.since_beat += 1;
+    pub fn take_overdue(&mut self, now: Instant) -> usize {
+        let before = self.ticks_since_heartbeat;
+        while self.deferred_tick_count() > 0 && now >= self.next {
+            self.ticks_since_heartbeat += 1;
             self.next += TICK;
         }
-        self.since_beat - before
+        self.ticks_since_heartbeat - before
     }
 
     /// Consumes the next tick if it is due. After a pause (SIGSTOP, overload), only one tick fires
     /// besides the deferred ones, so that peers can be heard before an election starts.
-    pub fn due(&mut self, now: Instant) -> Option<Tick> {
-        if self.waiting() > 0 || now < self.next {
+    pub fn take_due(&mut self, now: Instant) -> Option<Tick> {
+        if self.deferred_tick_count() > 0 || now < self.next {
             return None;
         }
         self.next = now + TICK;
-        self.since_beat = (self.since_beat + 1) % BEAT_TICKS;
+        self.ticks_since_heartbeat = (self.ticks_since_heartbeat + 1) % TICKS_PER_HEARTBEAT;
         self.deferred = false;
-        Some(match self.since_beat {
-            0 => Tick::Beat,
+        Some(match self.ticks_since_heartbeat {
+            0 => Tick::Heartbeat,
             _ => Tick::Plain,
         })
     }
 
     /// Returns when the thread must wake if no event arrives.
-    pub fn wake(&self) -> Instant {
-        self.next + TICK * self.waiting() as u32
+    pub fn next_wakeup(&self) -> Instant {
+        self.next + TICK * self.deferred_tick_count() as u32
     }
 
-    fn waiting(&self) -> usize {
+    fn deferred_tick_count(&self) -> usize {
         match self.deferred {
-            true => BEAT_TICKS - 1 - self.since_beat,
+            true => TICKS_PER_HEARTBEAT - 1 - self.ticks_since_heartbeat,
             false => 0,
         }
     }
@@ -87,42 +87,48 @@ mod tests {
     use super::*;
 
     /// Returns a scheduler that has just produced a heartbeat, and the heartbeat's time.
-    fn at_a_beat() -> (Ticks, Instant) {
-        let mut ticks = Ticks::new(Instant::now());
-        for _ in 1..BEAT_TICKS {
-            assert_eq!(ticks.due(ticks.wake()), Some(Tick::Plain));
+    fn scheduler_after_heartbeat() -> (TickScheduler, Instant) {
+        let mut ticks = TickScheduler::new(Instant::now());
+        for _ in 1..TICKS_PER_HEARTBEAT {
+            assert_eq!(ticks.take_due(ticks.next_wakeup()), Some(Tick::Plain));
         }
-        let beat = ticks.wake();
-        assert_eq!(ticks.due(beat), Some(Tick::Beat));
+        let beat = ticks.next_wakeup();
+        assert_eq!(ticks.take_due(beat), Some(Tick::Heartbeat));
         (ticks, beat)
     }
 
     #[test]
     fn deferred_ticks_catch_up_without_delaying_heartbeat() {
-        let (mut ticks, beat) = at_a_beat();
+        let (mut ticks, beat) = scheduler_after_heartbeat();
         ticks.defer();
-        assert_eq!(ticks.wake(), beat + 4 * TICK);
+        assert_eq!(ticks.next_wakeup(), beat + 4 * TICK);
         let event = beat + 5 * TICK / 2;
-        assert_eq!((ticks.overdue(event), ticks.due(event)), (2, None));
-        let wake = ticks.wake();
+        assert_eq!(
+            (ticks.take_overdue(event), ticks.take_due(event)),
+            (2, None)
+        );
+        let wake = ticks.next_wakeup();
         assert_eq!(wake, beat + 4 * TICK);
         assert_eq!(
-            (ticks.overdue(wake), ticks.due(wake)),
-            (1, Some(Tick::Beat))
+            (ticks.take_overdue(wake), ticks.take_due(wake)),
+            (1, Some(Tick::Heartbeat))
         );
-        assert_eq!(ticks.wake(), wake + TICK, "each beat decides anew");
+        assert_eq!(ticks.next_wakeup(), wake + TICK, "each beat decides anew");
     }
 
     #[test]
     fn long_pause_yields_at_most_one_heartbeat_of_ticks() {
-        for (defers, expected) in [(false, (0, Tick::Plain)), (true, (3, Tick::Beat))] {
-            let (mut ticks, beat) = at_a_beat();
+        for (defers, expected) in [(false, (0, Tick::Plain)), (true, (3, Tick::Heartbeat))] {
+            let (mut ticks, beat) = scheduler_after_heartbeat();
             if defers {
                 ticks.defer();
             }
             let now = beat + Duration::from_secs(60);
-            assert_eq!((ticks.overdue(now), ticks.due(now).unwrap()), expected);
-            assert_eq!((ticks.overdue(now), ticks.due(now)), (0, None));
+            assert_eq!(
+                (ticks.take_overdue(now), ticks.take_due(now).unwrap()),
+                expected
+            );
+            assert_eq!((ticks.take_overdue(now), ticks.take_due(now)), (0, None));
         }
     }
 }

@@ -18,7 +18,8 @@ use crate::event::{MembersCall, RaftEvent, ShardRequest, StateEvent, UpgradeComm
 /// Maximum bytes returned by one Fetch call.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
 
-/// The caller chooses the actor's name, so only this many characters of it are logged.
+/// Maximum number of characters of the actor name that are logged. The name is limited because the
+/// caller chooses it.
 const ACTOR_CHARS_MAX: usize = 512;
 
 /// Timeout for a thread to answer an admin request. Exceeding it means the node is overloaded or
@@ -81,7 +82,9 @@ impl Queue for Services {
     ) -> Result<Response<v1::ReserveRecipientsResponse>, Status> {
         require(&request, Permission::Lease)?;
         self.check_running()?;
-        self.reserve(request.into_inner()).await.map(Response::new)
+        self.reserve_smart_host_quota(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn watch_topology(
@@ -90,10 +93,10 @@ impl Queue for Services {
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
         let peer = require(&request, Permission::WatchTopology)?;
         let counts = matches!(peer.role, Role::Edge | Role::Delivery);
-        let asked = request.into_inner();
+        let params = request.into_inner();
         let client = counts.then(|| {
-            let name = format!("{} {}", peer.role.as_str(), asked.name);
-            let knows = proto::version::state_machine(asked.state_machine);
+            let name = format!("{} {}", peer.role.as_str(), params.name);
+            let knows = proto::version::state_machine(params.state_machine);
             self.directory.register_client(name, knows)
         });
         let mut watch = self.directory.watch();
@@ -173,38 +176,38 @@ impl Admin for Services {
         request: Request<v1::ReadContentRequest>,
     ) -> Result<Response<v1::ReadContentResponse>, Status> {
         let reader = require(&request, Permission::ReadContent)?;
-        let asked = request.get_ref().clone();
+        let params = request.get_ref().clone();
         // A tenant may read exactly the messages in which `Show` finds an item of its own.
-        let show = request.map(|asked| v1::ShowRequest {
-            shard: asked.shard,
-            message: asked.message,
+        let show = request.map(|params| v1::ShowRequest {
+            shard: params.shard,
+            message: params.message,
         });
         let shown = self
             .query_mail(show, ShardRequest::Show)
             .await?
             .into_inner();
         let size = shown.items.first().map(|item| item.size);
-        let (Some(size), Some(id)) = (size, proto::ulid(&asked.message)) else {
+        let (Some(size), Some(id)) = (size, proto::ulid(&params.message)) else {
             return Ok(Response::new(v1::ReadContentResponse {
                 not_leader: shown.not_leader,
                 ..Default::default()
             }));
         };
         let range = v1::FetchRequest {
-            shard: asked.shard,
-            message: asked.message,
-            offset: asked.offset,
+            shard: params.shard,
+            message: params.message,
+            offset: params.offset,
             length: FETCH_BYTES_MAX,
         };
         let v1::FetchResponse { data, not_leader } = self.read_range(range).await?;
         // Every range is logged, or a reader could stay unseen by skipping the first byte.
         if !data.is_empty() {
-            let actor: String = asked.actor.chars().take(ACTOR_CHARS_MAX).collect();
+            let actor: String = params.actor.chars().take(ACTOR_CHARS_MAX).collect();
             tracing::info!(
                 %id,
                 certificate = %reader,
                 actor = actor.as_str(),
-                offset = asked.offset,
+                offset = params.offset,
                 bytes = data.len(),
                 "the content of a message was read"
             );
@@ -266,13 +269,13 @@ impl Admin for Services {
         request: Request<v1::UpgradeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
         require(&request, Permission::Admin)?;
-        let asked = match request.into_inner().action() {
+        let params = match request.into_inner().action() {
             v1::UpgradeAction::Unspecified => UpgradeCommand::Status,
             v1::UpgradeAction::Hold => UpgradeCommand::Choose(UpgradeChoice::Hold),
             v1::UpgradeAction::Finish => UpgradeCommand::Choose(UpgradeChoice::Finish),
             v1::UpgradeAction::Resume => UpgradeCommand::Choose(UpgradeChoice::Wait),
         };
-        self.members_call(|to| MembersCall::Upgrade(asked, to))
+        self.members_call(|to| MembersCall::Upgrade(params, to))
             .await
     }
 
@@ -307,7 +310,7 @@ impl Services {
         // The data is empty if the message has left the queue or the range is past the end of its
         // body.
         let data = self
-            .read(group, pieces)
+            .read_body(group, pieces)
             .await
             .map_err(|error| Status::data_loss(error.to_string()))?;
         Ok(v1::FetchResponse {
@@ -321,15 +324,15 @@ impl Services {
     async fn query_mail<R, T>(
         &self,
         request: Request<R>,
-        question: fn(R, oneshot::Sender<T>) -> ShardRequest,
+        make_query: fn(R, oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<Response<T>, Status> {
         require(&request, Permission::QueuedMail)?;
         let tenant = tenant_scope(&request);
         let scoped = move |to| {
-            let question = question(request.into_inner(), to);
+            let make_query = make_query(request.into_inner(), to);
             match tenant {
-                Some(tenant) => ShardRequest::OfTenant(tenant, Box::new(question)),
-                None => question,
+                Some(tenant) => ShardRequest::TenantScoped(tenant, Box::new(make_query)),
+                None => make_query,
             }
         };
         self.query(scoped).await.map(Response::new)
@@ -337,20 +340,23 @@ impl Services {
 
     async fn query<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> ShardRequest,
+        make_query: impl FnOnce(oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<T, Status> {
         self.check_running()?;
         let (to, answer) = oneshot::channel();
-        let question = question(to);
-        if question.shard() >= self.shards {
+        let make_query = make_query(to);
+        if make_query.shard() >= self.shards {
             let text = format!(
                 "shard {} does not exist; this cluster has {}",
-                question.shard(),
+                make_query.shard(),
                 self.shards
             );
             return Err(Status::invalid_argument(text));
         }
-        let _ = self.mailboxes.state.send(StateEvent::Ask(question));
+        let _ = self
+            .mailboxes
+            .state
+            .send(StateEvent::ShardRequest(make_query));
         await_response(answer).await
     }
 

@@ -40,13 +40,13 @@ impl Services {
             for request in frame.requests {
                 let size =
                     (REQUEST_OVERHEAD + request_body_len(&request)).min(APPEND_BYTES_MAX) as u32;
-                let permit = match self.appends.clone().try_acquire_many_owned(size) {
+                let permit = match self.append_permits.clone().try_acquire_many_owned(size) {
                     Ok(permit) => permit,
                     // Stop reading until capacity is available, but forward the requests parsed so
                     // far.
                     Err(_) => {
                         self.forward_appends(&mut calls);
-                        let acquired = self.appends.clone().acquire_many_owned(size).await;
+                        let acquired = self.append_permits.clone().acquire_many_owned(size).await;
                         acquired.map_err(|_| Status::unavailable("this node is shutting down"))?
                     }
                 };

@@ -1,4 +1,4 @@
-//! Reads message bodies from the log for lease handouts and Fetch calls.
+//! Reads message bodies from the log, to send them with leased items and to answer Fetch calls.
 
 use bytes::Bytes;
 use leader::{BodyPiece, Outgoing};
@@ -9,8 +9,8 @@ use super::Services;
 use crate::runtime::FetchError;
 
 /// Maximum body bytes read per blocking task, unless a single body is larger. Batching helps
-/// because the task costs more than reading a small cached body, but the first body must wait for
-/// the last.
+/// because spawning the task costs more than reading a small cached body. The limit is needed
+/// because the first body is not sent until the last is read.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a body cannot be served.
@@ -50,8 +50,8 @@ pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<BodyPiece>)> {
 }
 
 impl Services {
-    /// Reads one body.
-    pub(super) async fn read(
+    /// Reads one message body, fetching locally unreadable pieces from another replica.
+    pub(super) async fn read_body(
         &self,
         group: u32,
         pieces: Vec<BodyPiece>,
@@ -85,7 +85,11 @@ impl Services {
         for (piece, read) in pieces.iter().zip(read) {
             whole.push(match read {
                 Ok(bytes) => bytes,
-                Err(unread) => self.mender.fetch_piece(group, piece, &unread).await?,
+                Err(unread) => {
+                    self.body_repairer
+                        .fetch_piece(group, piece, &unread)
+                        .await?
+                }
             });
         }
         Ok(match &whole[..] {
@@ -121,7 +125,7 @@ mod tests {
                 stream: 1,
                 term: 1,
                 attachment: 0,
-                occasion: HandoutReason::Granted,
+                reason: HandoutReason::Granted,
                 is_retry: false,
                 bytes: length,
             },

@@ -16,8 +16,9 @@ use crate::event::{PutCall, StateEvent};
 /// Heartbeat interval of a config watch. A watcher that receives nothing for three intervals tries
 /// another node.
 const WATCH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Frames buffered ahead of the HTTP/2 window. Each is up to 256 KiB.
-const FRAMES_AHEAD: usize = 2;
+/// Maximum number of config frames (stream messages of up to 256 KiB each) buffered while HTTP/2
+/// flow control blocks sending.
+const FRAME_BUFFER_SIZE: usize = 2;
 
 #[tonic::async_trait]
 impl Config for Services {
@@ -57,14 +58,14 @@ impl Config for Services {
         self.check_running()?;
         let request = request.into_inner();
         check_name(&request.name)?;
-        let (to, stream) = mpsc::channel(FRAMES_AHEAD);
+        let (to, stream) = mpsc::channel(FRAME_BUFFER_SIZE);
         let services = self.clone();
         tokio::spawn(async move {
             let not_leader =
                 stream_config(&services.config_broadcaster, caller.role, &request, &to).await;
             if not_leader.is_some() {
                 let frame = v1::ConfigFrame {
-                    not_leader: Some(services.leader()),
+                    not_leader: Some(services.control_leader_redirect()),
                     events: Vec::new(),
                 };
                 let _ = to.send(Ok(frame)).await;
@@ -80,7 +81,7 @@ impl Config for Services {
         let caller = require(&request, Permission::AckConfig)?;
         let mut answer = v1::AckConfigResponse::default();
         if self.config_broadcaster.watch().borrow().is_none() {
-            answer.not_leader = Some(self.leader());
+            answer.not_leader = Some(self.control_leader_redirect());
         } else {
             answer.unknown = !self
                 .config_broadcaster
@@ -98,7 +99,7 @@ impl Config for Services {
         let answer = match *self.config_broadcaster.watch().borrow() {
             Some(_) => self.config_broadcaster.status(request.get_ref()),
             None => v1::ConfigStatusResponse {
-                not_leader: Some(self.leader()),
+                not_leader: Some(self.control_leader_redirect()),
                 ..Default::default()
             },
         };
@@ -115,20 +116,20 @@ impl Config for Services {
             .ok_or_else(|| Status::invalid_argument("this call must be limited to a tenant"))?;
         if self.config_broadcaster.watch().borrow().is_none() {
             return Ok(Response::new(v1::TenantResourcesResponse {
-                not_leader: Some(self.leader()),
+                not_leader: Some(self.control_leader_redirect()),
                 ..Default::default()
             }));
         }
         let after = &request.get_ref().after;
         let page = self
             .config_broadcaster
-            .read(|all| tenant_resources::page(all, &tenant, after));
+            .read(|all| tenant_resources::tenant_resources_page(all, &tenant, after));
         Ok(Response::new(page))
     }
 }
 
 impl Services {
-    pub(super) fn leader(&self) -> v1::NotLeader {
+    pub(super) fn control_leader_redirect(&self) -> v1::NotLeader {
         v1::NotLeader {
             leader_address: self.directory.leader_address(queue::control::CONTROL_GROUP),
         }
@@ -159,7 +160,7 @@ async fn stream_config(
     }
     let node = matches!(role, Role::Edge | Role::Delivery | Role::Queue);
     let _listed = node.then(|| config_broadcaster.register_watcher(role, &request.name));
-    let (mut cursor, whole) = config_broadcaster.begin(request.from);
+    let (mut cursor, whole) = config_broadcaster.start_cursor(request.from);
     let event = |what| v1::ConfigEvent { what: Some(what) };
     let begin = v1::config_event::What::Begin(v1::ConfigBegin { whole });
     let mut events = vec![event(begin)];
@@ -169,7 +170,7 @@ async fn stream_config(
         events.append(&mut page.events);
         cursor = page.cursor;
         if let Some(revision) = page.end {
-            let edges = config_broadcaster.edges();
+            let edges = config_broadcaster.edge_count();
             let synced = v1::config_event::What::Synced(v1::ConfigSynced { revision, edges });
             events.push(event(synced));
             first = false;

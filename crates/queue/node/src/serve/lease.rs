@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
 use super::bodies::{BodyError, ReadPieces, next_reads};
-use super::{FRAMES_AHEAD, ResponseStream, Services};
+use super::{FRAME_BUFFER_SIZE, ResponseStream, Services};
 use crate::event::{LeaseCall, StateEvent};
 
 /// Maximum requests per stream waiting for the state thread, each at most 4 MiB. A delivery node
@@ -37,7 +37,7 @@ impl Services {
         &self,
         frames: FrameStream<v1::LeaseFrame>,
     ) -> ResponseStream<v1::LeaseEvents> {
-        let (events, answers) = mpsc::channel(FRAMES_AHEAD);
+        let (events, answers) = mpsc::channel(FRAME_BUFFER_SIZE);
         tokio::spawn(self.clone().run_lease_stream(frames, events));
         tokio_stream::wrappers::ReceiverStream::new(answers)
     }
@@ -87,7 +87,7 @@ impl Services {
     ) {
         for request in requests {
             if let Some(what) = &request.what {
-                metrics::counter!("postroad_lease_requests_total", "kind" => kind(what))
+                metrics::counter!("postroad_lease_requests_total", "kind" => request_kind_label(what))
                     .increment(1);
             }
             let Ok(permit) = waiting.clone().acquire_owned().await else {
@@ -121,7 +121,7 @@ impl Services {
                 let Some(outgoing) = waiting.next() else {
                     break;
                 };
-                let Some(event) = self.with_body(outgoing, &mut read).await else {
+                let Some(event) = self.attach_body(outgoing, &mut read).await else {
                     continue;
                 };
                 let full = frame.push(event);
@@ -138,11 +138,12 @@ impl Services {
         }
     }
 
-    /// Attaches the body to an event. `read` holds the bodies of this and subsequent events.
+    /// If the event hands a leased item to a delivery node, attaches the message body. `read` holds
+    /// the bodies already read for this and later events.
     ///
-    /// A handout whose body is unreadable or fails its digest check is not sent. The leader is
+    /// Returns `None` if the body is unreadable or fails its digest check. The leader is then
     /// notified, and retries or revokes the lease.
-    async fn with_body(
+    async fn attach_body(
         &self,
         outgoing: Outgoing,
         read: &mut VecDeque<Result<ReadPieces, BodyError>>,
@@ -187,7 +188,8 @@ impl Services {
     }
 }
 
-/// Verifies a body's size and digest against the handout.
+/// Verifies a body's size and digest against the message metadata in `handout`, which is sent to
+/// the delivery node.
 fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, BodyError> {
     let Some(message) = &handout.message else {
         return Err(BodyError::NoMessage);
@@ -224,7 +226,7 @@ impl FrameBuilder {
 }
 
 /// Returns the metric label for a request.
-fn kind(what: &lease_request::What) -> &'static str {
+fn request_kind_label(what: &lease_request::What) -> &'static str {
     match what {
         lease_request::What::Hello(_) => "hello",
         lease_request::What::Open(_) => "open",

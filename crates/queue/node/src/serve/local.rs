@@ -25,7 +25,7 @@ impl LocalServices {
         frames: FrameStream<Q>,
         serve: impl FnOnce(FrameStream<Q>) -> FrameStream<A>,
     ) -> OpenStreamResult<A> {
-        if !rpc::allowed(caller, right) {
+        if !rpc::role_has_permission(caller, right) {
             let text = format!("a node of role {caller} may not {right:?}");
             return Err(Status::permission_denied(text));
         }

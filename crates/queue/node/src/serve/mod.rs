@@ -41,11 +41,12 @@ pub const APPEND_BYTES_MAX: usize = 64 << 20;
 /// Maximum in-flight settle requests per node. Each has at most 100 results of a kilobyte.
 pub const SETTLES_MAX: usize = 16_384;
 
-/// Maximum responses per frame.
-const ANSWERS_PER_FRAME: usize = 256;
+/// Maximum number of responses batched into one gRPC stream message.
+const RESPONSES_PER_FRAME: usize = 256;
 
-/// Response frames buffered ahead of the HTTP/2 window.
-const FRAMES_AHEAD: usize = 16;
+/// Maximum number of response frames (gRPC stream messages) buffered while HTTP/2 flow control
+/// blocks sending.
+const FRAME_BUFFER_SIZE: usize = 16;
 
 /// State shared by a node's gRPC services.
 #[derive(Clone)]
@@ -53,15 +54,16 @@ pub struct Services {
     pub(crate) mailboxes: Mailboxes,
     pub(crate) directory: Directory,
     pub(crate) bodies: BodyReader,
-    pub(crate) mender: BodyRepairer,
+    pub(crate) body_repairer: BodyRepairer,
     pub(crate) health: Health,
     pub(crate) config_broadcaster: ConfigBroadcaster,
     pub(crate) shards: u32,
     pub(crate) node: u64,
-    pub(crate) appends: Arc<Semaphore>,
-    pub(crate) settles: Arc<Semaphore>,
-    pub(crate) allocation: mpsc::Sender<crate::allocation::Event>,
-    /// Held while recipients are reserved for a smart host, or a pause is stored.
+    pub(crate) append_permits: Arc<Semaphore>,
+    pub(crate) settle_permits: Arc<Semaphore>,
+    pub(crate) allocation: mpsc::Sender<crate::allocation::AllocatorEvent>,
+    /// Serializes this node's own config writes: reserving recipients from a smart host's quota,
+    /// and storing a delivery pause.
     pub(crate) config_write_lock: Arc<Mutex<()>>,
     pub(crate) next_stream: Arc<AtomicU64>,
 }
@@ -81,17 +83,17 @@ impl Services {
         shards: u32,
     ) -> std::io::Result<Services> {
         Ok(Services {
-            node: directory.own(),
+            node: directory.own_node_id(),
             allocation: crate::allocation::spawn(directory.clone(), config_broadcaster.clone())?,
             mailboxes,
             directory,
             bodies,
-            mender,
+            body_repairer: mender,
             health,
             config_broadcaster,
             shards,
-            appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
-            settles: Arc::new(Semaphore::new(SETTLES_MAX)),
+            append_permits: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
+            settle_permits: Arc::new(Semaphore::new(SETTLES_MAX)),
             config_write_lock: Arc::default(),
             next_stream: Arc::new(AtomicU64::new(1)),
         })
@@ -113,23 +115,23 @@ impl Services {
 #[derive(Clone)]
 pub struct PeerServices {
     pub(crate) handshake: Handshake,
-    pub(crate) running: Arc<std::sync::OnceLock<PeerRunning>>,
+    pub(crate) running: Arc<std::sync::OnceLock<RunningPeerState>>,
 }
 
 /// The parts of the peer services that exist only once the node's threads are running.
-pub struct PeerRunning {
+pub struct RunningPeerState {
     /// Mailboxes of the node's threads.
     pub mailboxes: Mailboxes,
     /// Known nodes and group leaders.
     pub directory: Directory,
-    /// Why the node stopped, if it did.
+    /// The node's health, including the reason if it has stopped.
     pub health: Health,
     /// Handles placement requests from the control group's leader.
-    pub steer_handler: crate::runtime::SteerHandler,
+    pub placement_handler: crate::runtime::PlacementHandler,
     /// Reads log entries for other replicas.
     pub reader: LogReader,
     /// Limits concurrent entry reads for other replicas.
-    pub fetches: Arc<Semaphore>,
+    pub fetch_permits: Arc<Semaphore>,
     /// Receives incoming snapshots.
     pub snapshots: crate::runtime::Snapshots,
 }
@@ -151,7 +153,7 @@ impl<T, F> tokio_stream::Stream for BatchedStream<T, F> {
         let mut batch = Vec::new();
         let count = ready!(
             self.answers
-                .poll_recv_many(cx, &mut batch, ANSWERS_PER_FRAME)
+                .poll_recv_many(cx, &mut batch, RESPONSES_PER_FRAME)
         );
         Poll::Ready((count > 0).then(|| Ok((self.frame)(batch))))
     }

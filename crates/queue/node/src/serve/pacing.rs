@@ -1,4 +1,5 @@
-//! The Pacing service: rate-limit shares for delivery nodes, and operator pauses and diagnostics.
+//! The Pacing gRPC service. Gives each delivery node its share of the cluster-wide rate limits, and
+//! handles operator requests to pause delivery or explain a delay.
 
 use std::sync::atomic::Ordering;
 
@@ -15,10 +16,11 @@ use util::clock::unix_ms;
 
 use super::admin::await_response;
 use super::{ResponseStream, Services};
-use crate::allocation::{Event, pauses};
+use crate::allocation::{AllocatorEvent, pauses};
 use crate::event::{PutCall, StateEvent};
 
-/// Responses buffered ahead of the HTTP/2 window. A node that falls further behind is disconnected.
+/// Maximum number of responses buffered while HTTP/2 flow control blocks sending. A delivery node
+/// that falls further behind is disconnected.
 const RESPONSE_BUFFER: usize = 256;
 
 #[tonic::async_trait]
@@ -35,11 +37,11 @@ impl Pacing for Services {
         let (to, answers) = mpsc::channel(RESPONSE_BUFFER);
         let (events, mut reports) = (self.allocation.clone(), request.into_inner());
         tokio::spawn(async move {
-            let _ = events.send(Event::Connected(stream, to)).await;
+            let _ = events.send(AllocatorEvent::Connected(stream, to)).await;
             while let Ok(Some(report)) = reports.message().await {
-                let _ = events.send(Event::Report(stream, report)).await;
+                let _ = events.send(AllocatorEvent::Report(stream, report)).await;
             }
-            let _ = events.send(Event::Disconnected(stream)).await;
+            let _ = events.send(AllocatorEvent::Disconnected(stream)).await;
         });
         Ok(Response::new(ResponseStream::new(answers)))
     }
@@ -58,7 +60,7 @@ impl Pacing for Services {
             .filter(|one| is_done && request.resume && one.class.is_empty())
         {
             let (to, ended) = oneshot::channel();
-            let resume = Event::Resume(pause.provider, pause.tenant, to);
+            let resume = AllocatorEvent::Resume(pause.provider, pause.tenant, to);
             let _ = self.allocation.send(resume).await;
             response.changed |= ended.await.unwrap_or(false);
         }
@@ -85,9 +87,9 @@ impl Pacing for Services {
             return Err(Status::invalid_argument(text));
         }
         let (to, answer) = oneshot::channel();
-        let _ = self.allocation.send(Event::Why(request, to)).await;
+        let _ = self.allocation.send(AllocatorEvent::Why(request, to)).await;
         let elsewhere = |_| v1::WhyResponse {
-            not_leader: Some(self.leader()),
+            not_leader: Some(self.control_leader_redirect()),
             ..Default::default()
         };
         let mut answer = answer.await.unwrap_or_else(elsewhere);
@@ -119,10 +121,10 @@ fn outbound_classes(all: &Configuration) -> Vec<String> {
 impl Services {
     async fn store_pause(&self, request: &v1::PauseRequest) -> Result<v1::PauseResponse, Status> {
         let mut response = v1::PauseResponse::default();
-        // Serialize writes, because each must reference the previous revision.
+        // Serialize config writes, because each write must name the previous revision.
         let _turn = self.config_write_lock.lock().await;
         if self.config_broadcaster.watch().borrow().is_none() {
-            response.not_leader = Some(self.leader());
+            response.not_leader = Some(self.control_leader_redirect());
             return Ok(response);
         }
         let decide = |all: &_| pauses::apply_request(all, request, unix_ms());

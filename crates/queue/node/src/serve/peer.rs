@@ -11,11 +11,11 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 use util::LogLimiter;
 
-use super::{PeerRunning, PeerServices, ResponseStream};
+use super::{PeerServices, ResponseStream, RunningPeerState};
 use crate::event::{RaftEvent, StateEvent};
 
-/// Minimum interval between log lines about rejected frames. A rejected replica retries ten times a
-/// second.
+/// Minimum interval between log lines about rejected messages from other replicas. A rejected
+/// replica retries ten times per second.
 const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 static REJECT_LOG_LIMITER: LogLimiter = LogLimiter::new(REJECT_LOG_INTERVAL);
@@ -114,7 +114,9 @@ impl Peer for PeerServices {
             );
             return Err(Status::permission_denied(text));
         }
-        Ok(Response::new(self.handshake.answer(&introduction)))
+        Ok(Response::new(
+            self.handshake.answer_introduction(&introduction),
+        ))
     }
 
     async fn steer(
@@ -124,7 +126,12 @@ impl Peer for PeerServices {
         let identity = require(&request, Permission::Peer)?;
         let request = request.into_inner();
         let report = match self.running.get() {
-            Some(running) => running.steer_handler.handle(&identity.name, &request).await,
+            Some(running) => {
+                running
+                    .placement_handler
+                    .handle(&identity.name, &request)
+                    .await
+            }
             // The node is waiting to be added to the cluster, and learns of it through this
             // request.
             None => {
@@ -147,8 +154,8 @@ impl Peer for PeerServices {
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
         };
-        // Apply the same checks as for a frame: cluster ID, target node and the sender's store
-        // incarnation.
+        // Run the same checks as for Raft messages from a peer: cluster ID, target node and the
+        // incarnation (unique ID) of the sender's store.
         let frame = v1::PeerFrame {
             cluster_id: request.cluster_id,
             from_node: request.from_node,
@@ -173,13 +180,13 @@ impl PeerServices {
     /// Reads a committed entry from the log or, if the log no longer has it, from the location of
     /// its retained body.
     async fn read_committed_entry(
-        running: &PeerRunning,
+        running: &RunningPeerState,
         group: u32,
         index: u64,
         whole: bool,
     ) -> Result<v1::FetchEntryResponse, Status> {
         let ended = |_| Status::unavailable("this node ends");
-        let _permit = running.fetches.acquire().await;
+        let _permit = running.fetch_permits.acquire().await;
         let (reply, in_log) = oneshot::channel();
         running.mailboxes.raft.send(RaftEvent::Locate {
             group,
@@ -223,7 +230,7 @@ impl PeerServices {
 
     fn handle_frame(
         &self,
-        running: &PeerRunning,
+        running: &RunningPeerState,
         name: &str,
         frame: v1::PeerFrame,
     ) -> Result<(), Status> {

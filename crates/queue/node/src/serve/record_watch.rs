@@ -14,14 +14,15 @@ use tonic::Status;
 use super::{ResponseStream, Services};
 use crate::event::{RecordsCall, RecordsChanged};
 
-/// Frames ahead of the HTTP/2 window; each has up to a page of keys.
-const FRAMES_AHEAD: usize = 2;
+/// Maximum number of responses buffered while HTTP/2 flow control blocks sending. Each holds up to
+/// one page of keys.
+const RESPONSE_BUFFER_SIZE: usize = 2;
 
-struct Watch {
+struct RecordWatch {
     shard: u32,
     prefix: Bytes,
     /// The last key covered by the pages sent so far. `None` once the listing is complete.
-    listed: Option<Bytes>,
+    listed_up_to: Option<Bytes>,
     to: mpsc::Sender<Result<v1::WatchRecordsResponse, Status>>,
 }
 
@@ -31,11 +32,11 @@ impl Services {
         shard: u32,
         prefix: Bytes,
     ) -> ResponseStream<v1::WatchRecordsResponse> {
-        let (to, stream) = mpsc::channel(FRAMES_AHEAD);
-        let watch = Watch {
+        let (to, stream) = mpsc::channel(RESPONSE_BUFFER_SIZE);
+        let watch = RecordWatch {
             shard,
             prefix,
-            listed: Some(Bytes::new()),
+            listed_up_to: Some(Bytes::new()),
             to,
         };
         tokio::spawn(watch.run(self.clone()));
@@ -43,9 +44,9 @@ impl Services {
     }
 }
 
-/// In these methods `None` ends the watch: the watcher left or fell behind, or this node does not
-/// lead.
-impl Watch {
+/// These methods return `None` to end the watch: the watcher disconnected or fell behind, or this
+/// node does not lead the shard.
+impl RecordWatch {
     async fn run(mut self, services: Services) -> Option<()> {
         let feed = services
             .send_records_call(self.shard, RecordsCall::Subscribe)
@@ -59,7 +60,7 @@ impl Watch {
         };
         self.to.send(Ok(first)).await.ok()?;
         let mut feed = feed?;
-        while let Some(after) = self.listed.clone() {
+        while let Some(after) = self.listed_up_to.clone() {
             self.send_page(&services, after, &mut feed).await?;
         }
         // Drop the services because they keep the node's files open.
@@ -101,7 +102,7 @@ impl Watch {
                 Err(TryRecvError::Closed | TryRecvError::Lagged(_)) => return None,
             }
         };
-        self.listed = page.next;
+        self.listed_up_to = page.next;
         let keys = page.rows.into_iter().map(|(key, _)| key).collect();
         self.send(keys, Vec::new()).await?;
         match later {
@@ -111,15 +112,22 @@ impl Watch {
     }
 
     async fn send_changes(&self, changes: &RecordChanges) -> Option<()> {
-        let (added, removed) = (self.covered(&changes.added), self.covered(&changes.removed));
+        let (added, removed) = (
+            self.filter_listed_keys(&changes.added),
+            self.filter_listed_keys(&changes.removed),
+        );
         if added.is_empty() && removed.is_empty() {
             return Some(());
         }
         self.send(added, removed).await
     }
 
-    fn covered(&self, keys: &[Bytes]) -> Vec<Bytes> {
-        let listed = |key: &Bytes| self.listed.as_ref().is_none_or(|last| key[..] <= last[..]);
+    fn filter_listed_keys(&self, keys: &[Bytes]) -> Vec<Bytes> {
+        let listed = |key: &Bytes| {
+            self.listed_up_to
+                .as_ref()
+                .is_none_or(|last| key[..] <= last[..])
+        };
         keys.iter()
             .filter(|key| key.starts_with(&self.prefix) && listed(key))
             .cloned()
@@ -131,7 +139,7 @@ impl Watch {
             not_leader: None,
             added,
             removed,
-            synced: self.listed.is_none(),
+            synced: self.listed_up_to.is_none(),
         };
         self.to.send(Ok(frame)).await.ok()
     }

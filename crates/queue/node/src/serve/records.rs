@@ -42,7 +42,7 @@ impl Records for Services {
         }
         let batch = batch_from_request(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let quota = queue::LIST_BYTES_MAX / u64::from(self.shards);
+        let quota = queue::SUPPRESSION_LIST_BYTES_MAX / u64::from(self.shards);
         let answer = self
             .send_records_call(shard, |to| RecordsCall::Write(batch, quota, to))
             .await;
@@ -50,7 +50,8 @@ impl Records for Services {
             not_leader: self.records_leader(shard),
             ..Default::default()
         });
-        // Clients learn of a new version shortly before the shards have upgraded.
+        // Clients learn of a new state machine version shortly before the shards have upgraded to
+        // it, so return a retryable error.
         if answer.outcome() == v1::WriteRecordsOutcome::OldFormat
             && self.directory.allowed_version() >= queue::version::RECORDS
         {
@@ -103,7 +104,7 @@ impl Records for Services {
             Some((page, _, clock)) => {
                 let rows = page.rows.into_iter();
                 answer.records = rows
-                    .filter_map(|(key, row)| clock.present(key, &row))
+                    .filter_map(|(key, row)| clock.to_wire_if_live(key, &row))
                     .collect();
                 answer.next = page.next.unwrap_or_default();
             }
@@ -162,7 +163,8 @@ impl Services {
         Some(v1::NotLeader { leader_address })
     }
 
-    /// Reads a page of records, with its applied index and cluster time. Returns `None` like
+    /// Reads a page of records, with the applied index and cluster time at which it was read.
+    /// Returns `None` if this node does not lead the shard or is stopping, like
     /// [`Services::send_records_call`].
     pub(super) async fn record_page(
         &self,

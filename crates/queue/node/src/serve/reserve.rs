@@ -8,7 +8,7 @@ use prost::Message;
 use proto::v1;
 use queue::config::Configuration;
 use replica::wire::config::put_from_request;
-use resource::document::{RESERVED_RECIPIENTS, sha256};
+use resource::document::{RESERVED_RECIPIENTS_PREFIX, sha256};
 use tokio::sync::oneshot;
 use tonic::Status;
 use util::clock::unix_ms;
@@ -16,19 +16,20 @@ use util::clock::unix_ms;
 use super::Services;
 use super::admin::await_response;
 use crate::event::{PutCall, StateEvent};
-use crate::reserved::{self, Reservation};
+use crate::recipient_quota::{self, Reservation};
 
-/// The writer name for the counter documents.
-const WRITER: &str = "postroad-reserved-recipients";
-/// Maximum length of an account name.
+/// The config writer name under which the smart host recipient counters are stored.
+const CONFIG_WRITER_NAME: &str = "postroad-reserved-recipients";
+/// Maximum length in bytes of a smart host account name.
 const ACCOUNT_BYTES_MAX: usize = 64;
-/// Attempts per reservation. A write can conflict with one made around a leader change.
+/// Maximum attempts to store one recipient reservation. The write can conflict with another made
+/// around a leader change.
 const MAX_ATTEMPTS: usize = 3;
 /// Maximum expired account documents deleted with each write.
 const MAX_DELETES_PER_WRITE: usize = 20;
 
 impl Services {
-    pub(super) async fn reserve(
+    pub(super) async fn reserve_smart_host_quota(
         &self,
         request: v1::ReserveRecipientsRequest,
     ) -> Result<v1::ReserveRecipientsResponse, Status> {
@@ -37,12 +38,12 @@ impl Services {
             let text = "an account's name has 1 to 64 letters and digits";
             return Err(Status::invalid_argument(text));
         }
-        // Serialize writes, because each must reference the previous revision.
+        // Serialize config writes, because each write must name the previous revision.
         let _turn = self.config_write_lock.lock().await;
         let mut last_error = String::new();
         for _ in 0..MAX_ATTEMPTS {
             if self.config_broadcaster.watch().borrow().is_none() {
-                return Ok(not_leader_response(self.leader()));
+                return Ok(not_leader_response(self.control_leader_redirect()));
             }
             let now_ms = unix_ms();
             let read = |all: &Configuration| plan_reservation(all, &request, now_ms);
@@ -94,19 +95,21 @@ fn plan_reservation(
     now_ms: u64,
 ) -> Result<(u32, v1::PutConfigCommand), u64> {
     let kept = |body: &Bytes| v1::ReservedRecipients::decode(&**body).unwrap_or_default();
-    let key = format!("{RESERVED_RECIPIENTS}smart-host/{}", request.account);
+    let key = format!("{RESERVED_RECIPIENTS_PREFIX}smart-host/{}", request.account);
     let held = all.documents().get(key.as_str());
     let before = held.map_or_else(Default::default, |held| kept(&held.document.body));
-    let (granted, after) = match reserved::reserve(before, request.limit, request.wanted, now_ms) {
-        Reservation::Some(granted, after) => (granted, after),
-        Reservation::RetryAt(more_at_ms) => return Err(more_at_ms),
-    };
-    let ours = all
-        .documents()
-        .range::<str, _>((Bound::Included(RESERVED_RECIPIENTS), Bound::Unbounded));
-    let ours = ours.take_while(|(key, _)| key.starts_with(RESERVED_RECIPIENTS));
+    let (granted, after) =
+        match recipient_quota::reserve(before, request.limit, request.wanted, now_ms) {
+            Reservation::Some(granted, after) => (granted, after),
+            Reservation::RetryAt(more_at_ms) => return Err(more_at_ms),
+        };
+    let ours = all.documents().range::<str, _>((
+        Bound::Included(RESERVED_RECIPIENTS_PREFIX),
+        Bound::Unbounded,
+    ));
+    let ours = ours.take_while(|(key, _)| key.starts_with(RESERVED_RECIPIENTS_PREFIX));
     let over = ours.filter(|(other, held)| {
-        let is_over = || reserved::is_expired(&kept(&held.document.body), now_ms);
+        let is_over = || recipient_quota::is_expired(&kept(&held.document.body), now_ms);
         ***other != *key && is_over()
     });
     let body = Bytes::from(after.encode_to_vec());
@@ -118,8 +121,11 @@ fn plan_reservation(
         key: key.clone(),
     };
     let put = v1::PutConfigCommand {
-        writer: WRITER.to_owned(),
-        expected: all.writers().get(WRITER).map_or(0, |one| one.revision),
+        writer: CONFIG_WRITER_NAME.to_owned(),
+        expected: all
+            .writers()
+            .get(CONFIG_WRITER_NAME)
+            .map_or(0, |one| one.revision),
         deletes: over
             .take(MAX_DELETES_PER_WRITE)
             .map(|(key, _)| key.to_string())

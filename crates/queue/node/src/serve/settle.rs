@@ -1,4 +1,4 @@
-//! The Settle stream.
+//! The Settle gRPC stream, on which delivery nodes report the results of delivery attempts.
 
 use futures::TryStreamExt;
 use proto::v1;
@@ -34,11 +34,12 @@ impl Services {
         while let Some(frame) = frames.try_next().await? {
             let mut calls = Vec::with_capacity(frame.requests.len());
             for request in frame.requests {
-                let permit = self.settles.clone().acquire_owned().await;
+                let permit = self.settle_permits.clone().acquire_owned().await;
                 let permit =
                     permit.map_err(|_| Status::unavailable("this node is shutting down"))?;
                 let (shard, id) = (request.shard, request.request);
-                let item = parse(request).map_err(|e| Status::invalid_argument(e.to_string()))?;
+                let item = parse_settle_request(request)
+                    .map_err(|e| Status::invalid_argument(e.to_string()))?;
                 calls.push(SettleCall {
                     shard,
                     item,
@@ -55,7 +56,7 @@ impl Services {
     }
 }
 
-fn parse(request: v1::SettleRequest) -> Result<SettleItem, WireError> {
+fn parse_settle_request(request: v1::SettleRequest) -> Result<SettleItem, WireError> {
     let results = request
         .results
         .into_iter()
@@ -67,7 +68,7 @@ fn parse(request: v1::SettleRequest) -> Result<SettleItem, WireError> {
         session: LeaseSessionId(request.session),
         release: request.release,
         results,
-        retry: None,
+        retry_at: None,
         give_up: false,
         reports: Vec::new(),
     })

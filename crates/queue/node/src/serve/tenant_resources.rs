@@ -13,7 +13,11 @@ use resource::{DocumentKey, DocumentKind};
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns a page of the tenant's resources whose keys come after `after`.
-pub(super) fn page(all: &Configuration, tenant: &str, after: &str) -> v1::TenantResourcesResponse {
+pub(super) fn tenant_resources_page(
+    all: &Configuration,
+    tenant: &str,
+    after: &str,
+) -> v1::TenantResourcesResponse {
     let mut page = v1::TenantResourcesResponse::default();
     let mut bytes = 0;
     let rest = (Bound::Excluded(after), Bound::Unbounded);
@@ -45,7 +49,8 @@ fn visible_body(document: &Document, tenant: &str) -> Option<Bytes> {
             account.verifiers.clear();
             Some(account.encode_to_vec().into())
         }
-        // A key's body holds the sealed key, and a webhook's URL may hold a token.
+        // Hide these bodies: a DKIM key document contains the encrypted private key, and a webhook
+        // URL may contain a token.
         DocumentKind::DkimKey | DocumentKind::EventSink => Some(Bytes::new()),
         _ => None,
     }
@@ -53,7 +58,7 @@ fn visible_body(document: &Document, tenant: &str) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use queue::config::{Audience, Put};
+    use queue::config::{Audience, ConfigPut};
 
     use super::*;
 
@@ -66,9 +71,9 @@ mod tests {
             sha256: [0; 32],
             body: body.clone(),
         });
-        let put = Put {
+        let put = ConfigPut {
             writer: "w".into(),
-            expected: 0,
+            expected_revision: 0,
             upserts: upserts.collect(),
             deletes: Vec::new(),
             complete: false,
@@ -98,13 +103,16 @@ mod tests {
             "SubmissionAccount/shop/a",
         ];
         let all = configuration(&keys, account.encode_to_vec());
-        let found = page(&all, "shop", "").resources;
+        let found = tenant_resources_page(&all, "shop", "").resources;
         let found_keys: Vec<&str> = found.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(found_keys, [keys[1], keys[3], keys[7]]);
         assert!(found[0].body.is_empty() && found[1].body.is_empty());
         let shown = AccountBody::decode(&found[2].body[..]).unwrap();
         assert_eq!(shown.username, "web@shop");
         assert!(shown.verifiers.is_empty());
-        assert_eq!(page(&all, "shop", keys[3]).resources, &found[2..]);
+        assert_eq!(
+            tenant_resources_page(&all, "shop", keys[3]).resources,
+            &found[2..]
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and verifies the bodies that the collector copies.
+//! Reads and verifies the message bodies that the log garbage collector copies.
 
 use std::io;
 
@@ -12,10 +12,10 @@ use crate::state::StoreError;
 /// Error from a garbage collection step.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectError {
-    /// The disk failed while copies were written: the replica node stops for good.
+    /// Writing the body copies failed. The queue node stops permanently.
     #[error("the collector cannot write its copies: {0}")]
     Write(#[source] io::Error),
-    /// The metadata cannot be read: the replica node stops.
+    /// Body locations cannot be read from the metadata store. The queue node stops.
     #[error("the collector cannot read where bodies lie: {0}")]
     Index(#[from] StoreError),
 }
@@ -32,7 +32,7 @@ pub fn read_verified_body(
     index: u64,
 ) -> Result<RelocatedEntry, ReadError> {
     let (body, command) = reader.read_body(location, replica, index)?;
-    match edge_digest(replica, &command) {
+    match accepted_body_digest(replica, &command) {
         Some(digest) if !matches_digest(digest, &body) => Err(ReadError::Corrupt {
             segment: location.segment,
             offset: location.offset,
@@ -42,19 +42,19 @@ pub fn read_verified_body(
     }
 }
 
-/// Returns whether `body` matches the digest. Most bodies have one part, whose digest is already
-/// computed.
-fn matches_digest(wanted: BodyDigest, body: &RelocatedEntry) -> bool {
-    match wanted.head {
-        None => wanted.content == body.digest,
-        Some(_) => wanted.matches(&body.data),
+/// Returns whether `body` matches the digest `expected`. Most bodies have no separately hashed
+/// head, so their precomputed digest is compared directly.
+fn matches_digest(expected: BodyDigest, body: &RelocatedEntry) -> bool {
+    match expected.head {
+        None => expected.content == body.digest,
+        Some(_) => expected.matches(&body.data),
     }
 }
 
 /// Returns the digest the edge node computed for this command's entry data: a whole body, or the
 /// head of a body whose content was appended earlier. Returns `None` if the entry carries no
 /// message.
-pub fn edge_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
+pub fn accepted_body_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
     if command.is_empty() || group_of(replica) == queue::control::CONTROL_GROUP {
         return None;
     }
@@ -73,8 +73,8 @@ pub fn edge_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
 pub(super) fn is_current_location(
     index: &dyn BodyIndex,
     replica: u32,
-    at: u64,
+    entry_index: u64,
     location: Location,
 ) -> Result<bool, StoreError> {
-    Ok(index.locate(replica, at)? == Some(location))
+    Ok(index.locate(replica, entry_index)? == Some(location))
 }

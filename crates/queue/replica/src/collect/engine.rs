@@ -13,13 +13,16 @@ use wal::{
 use super::copy::{CollectError, is_current_location, read_verified_body};
 use super::plan::copy_bytes;
 use super::read::SEGMENT_MISSING;
-use super::{BodyIndex, CollectConfig, CollectionChoice, CorruptBody, Move, MoveBatch, Planner};
+use super::{
+    BodyIndex, BodyMove, CollectConfig, CollectionChoice, CorruptBody, MoveBatch, Planner,
+};
 use crate::state::SegmentLiveData;
 
-/// Maximum metadata rows scanned per step.
+/// Maximum number of body location rows scanned per garbage collection step.
 const MAX_ROWS_PER_STEP: usize = 4_096;
 
-/// Maximum records scanned per step. Bounds the work for a segment with no live data.
+/// Maximum number of log records scanned per garbage collection step. Bounds the work for a segment
+/// with no live data.
 const MAX_RECORDS_PER_STEP: usize = 16_384;
 
 /// The log's garbage collector, owned by one thread.
@@ -31,27 +34,28 @@ pub struct Collector {
     pub(super) index: Arc<dyn BodyIndex>,
     planner: Planner,
     pub(super) live: BTreeMap<u64, SegmentLiveData>,
-    job: Option<Job>,
-    examination: Option<Examination>,
-    /// Source segments whose readable bodies are all copied, with the sequence number of their last
-    /// moves.
+    job: Option<CopyJob>,
+    examination: Option<SegmentCheck>,
+    /// Source segments whose readable bodies are all copied, each with the sequence number of its
+    /// last batch of moves.
     copied: BTreeMap<u64, u64>,
-    /// Segments to check against their metadata rows. Those with a generation are also being
-    /// collected.
-    suspects: BTreeMap<u64, Option<u32>>,
-    /// Source segments already examined once. Any body still live in them is corrupt.
+    /// Segments to verify using the metadata rows that point into them. If a target generation is
+    /// set, their readable bodies are also copied to it.
+    segments_to_examine: BTreeMap<u64, Option<u32>>,
+    /// Source segments that were already verified using their metadata rows. Any body that is still
+    /// live in such a segment is corrupt.
     examined: BTreeSet<u64>,
     /// Segments with corruption. Startup reads all log segments and fails on corruption, so their
     /// live data is moved, regardless of cost, once the Raft log no longer needs them.
     corrupt_segments: BTreeSet<u64>,
-    pub(super) number: u64,
+    pub(super) last_batch_number: u64,
     /// Bytes copied since startup.
     pub copied_bytes: u64,
 }
 
 /// Outcome of a garbage collection step.
 #[derive(Debug)]
-pub enum Step {
+pub enum CollectStep {
     /// There is nothing to do.
     Idle,
     /// Progress was made, with nothing for the caller to do.
@@ -59,11 +63,12 @@ pub enum Step {
         /// Bytes copied.
         bytes: u64,
     },
-    /// Copies are durable, and the metadata rows must be updated to point to them.
+    /// Bodies were copied durably. The caller must update the metadata rows to point to the copies.
     Moved(MoveBatch),
-    /// Like `Moved`, but space ran out before everything was copied.
+    /// Disk space ran out before all bodies were copied. The caller must update the metadata rows
+    /// for those that were.
     NoRoom(MoveBatch),
-    /// A segment was checked against its metadata rows.
+    /// The bodies in a segment were verified, using the metadata rows that point into the segment.
     Examined {
         /// Bodies that were readable and were copied.
         moves: Option<MoveBatch>,
@@ -77,9 +82,9 @@ pub enum Step {
 pub struct SpaceUsage {
     /// Bytes in referenced bodies.
     pub live: u64,
-    /// All other bytes in segments.
+    /// Bytes in log segments that hold no referenced body.
     pub dead: u64,
-    /// In segments that are being collected.
+    /// Bytes in log segments that are being garbage collected.
     pub collecting: u64,
 }
 
@@ -105,10 +110,10 @@ impl Collector {
             job: None,
             examination: None,
             copied: BTreeMap::new(),
-            suspects: BTreeMap::new(),
+            segments_to_examine: BTreeMap::new(),
             examined: BTreeSet::new(),
             corrupt_segments: BTreeSet::new(),
-            number: 0,
+            last_batch_number: 0,
             copied_bytes: 0,
         }
     }
@@ -117,32 +122,35 @@ impl Collector {
     ///
     /// # Errors
     /// Returns a [`CollectError`], after which the replica node must stop.
-    pub fn step(&mut self, now_ms: u64) -> Result<Step, CollectError> {
+    pub fn step(&mut self, now_ms: u64) -> Result<CollectStep, CollectError> {
         if let Some(job) = self.job.take() {
             return self.continue_job(job, now_ms);
         }
         if let Some(examination) = self.examination.take() {
             return self.examine(examination, now_ms);
         }
-        if let Some((segment, generation)) = self.suspects.pop_first() {
-            self.examination = Some(Examination {
+        if let Some((segment, generation)) = self.segments_to_examine.pop_first() {
+            self.examination = Some(SegmentCheck {
                 segment,
                 generation,
-                from: (0, 0),
-                damaged: 0,
+                next_row: (0, 0),
+                corrupt_count: 0,
             });
-            return Ok(Step::Worked { bytes: 0 });
+            return Ok(CollectStep::Worked { bytes: 0 });
         }
-        let disk = self.segments.disk();
+        let disk = self.segments.disk_usage();
         let segments = self.segments.list();
         if self.evacuate_corrupt_segment(&segments) {
-            return Ok(Step::Worked { bytes: 0 });
+            return Ok(CollectStep::Worked { bytes: 0 });
         }
-        let Some(choice) = self.planner.next(now_ms, &segments, &self.live, &disk) else {
-            return Ok(Step::Idle);
+        let Some(choice) = self
+            .planner
+            .next_segment(now_ms, &segments, &self.live, &disk)
+        else {
+            return Ok(CollectStep::Idle);
         };
         self.begin(choice, now_ms);
-        Ok(Step::Worked { bytes: 0 })
+        Ok(CollectStep::Worked { bytes: 0 })
     }
 
     fn begin(&mut self, choice: CollectionChoice, now_ms: u64) {
@@ -150,10 +158,10 @@ impl Collector {
         match SegmentCursor::begin(&self.segments, source) {
             Ok(Some(walk)) => {
                 self.planner.mark_started(source);
-                self.job = Some(Job {
+                self.job = Some(CopyJob {
                     source,
                     generation,
-                    walk,
+                    cursor: walk,
                 });
             }
             Ok(None) => {}
@@ -164,15 +172,15 @@ impl Collector {
         }
     }
 
-    fn continue_job(&mut self, mut job: Job, now_ms: u64) -> Result<Step, CollectError> {
-        match self.copy_some(&mut job)? {
+    fn continue_job(&mut self, mut job: CopyJob, now_ms: u64) -> Result<CollectStep, CollectError> {
+        match self.copy_next_records(&mut job)? {
             None => {
-                self.copied.insert(job.source, self.number);
-                Ok(Step::Worked { bytes: 0 })
+                self.copied.insert(job.source, self.last_batch_number);
+                Ok(CollectStep::Worked { bytes: 0 })
             }
-            Some(step @ Step::NoRoom(_)) => {
+            Some(step @ CollectStep::NoRoom(_)) => {
                 self.planner.mark_finished(job.source);
-                self.planner.no_room(job.source, now_ms);
+                self.planner.postpone_for_no_space(job.source, now_ms);
                 Ok(step)
             }
             Some(step) => {
@@ -182,29 +190,33 @@ impl Collector {
         }
     }
 
-    fn examine(&mut self, mut it: Examination, now_ms: u64) -> Result<Step, CollectError> {
-        if let Some(step) = self.examine_some(&mut it)? {
-            self.examination = Some(it);
+    fn examine(
+        &mut self,
+        mut check: SegmentCheck,
+        now_ms: u64,
+    ) -> Result<CollectStep, CollectError> {
+        if let Some(step) = self.examine_next_rows(&mut check)? {
+            self.examination = Some(check);
             return Ok(step);
         }
-        if it.damaged > 0 {
-            self.planner.damaged(it.segment, now_ms);
+        if check.corrupt_count > 0 {
+            self.planner.damaged(check.segment, now_ms);
         }
-        if it.generation.is_some() {
-            self.examined.insert(it.segment);
-            self.copied.insert(it.segment, self.number);
+        if check.generation.is_some() {
+            self.examined.insert(check.segment);
+            self.copied.insert(check.segment, self.last_batch_number);
         }
-        Ok(Step::Worked { bytes: 0 })
+        Ok(CollectStep::Worked { bytes: 0 })
     }
 
-    /// Records that the state is durable up to moves `number`, and that `live` is the live data in
-    /// that state.
+    /// Records a durable state flush. `number` is the sequence number of the last batch of body
+    /// moves that it includes, and `live` is each segment's live data in the flushed state.
     pub fn on_durable(&mut self, number: u64, live: BTreeMap<u64, SegmentLiveData>, now_ms: u64) {
         self.live = live;
-        self.settle_copied(number, now_ms);
+        self.finish_copied_segments(number, now_ms);
     }
 
-    fn settle_copied(&mut self, durable: u64, now_ms: u64) {
+    fn finish_copied_segments(&mut self, durable: u64, now_ms: u64) {
         let (ended, wait): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.copied)
             .into_iter()
             .partition(|(_, last)| *last <= durable);
@@ -222,7 +234,7 @@ impl Collector {
                 let generation = of.map_or(1, |info| info.generation + 1);
                 let generation = generation.min(super::plan::GENERATION_MAX);
                 self.planner.mark_started(source);
-                self.suspects.insert(source, Some(generation));
+                self.segments_to_examine.insert(source, Some(generation));
             }
         }
     }
@@ -232,9 +244,9 @@ impl Collector {
     pub fn flag_corrupt(&mut self, segment: u64) {
         self.corrupt_segments.insert(segment);
         let segments = self.segments.list();
-        let of = segments.iter().find(|it| it.id == segment);
-        if of.is_none_or(|it| !self.can_evacuate(it)) {
-            self.suspects.entry(segment).or_insert(None);
+        let of = segments.iter().find(|check| check.id == segment);
+        if of.is_none_or(|check| !self.can_evacuate(check)) {
+            self.segments_to_examine.entry(segment).or_insert(None);
         }
     }
 
@@ -263,13 +275,14 @@ impl Collector {
         }
         let generation = (segment.generation + 1).min(super::plan::GENERATION_MAX);
         self.planner.mark_started(segment.id);
-        self.suspects.insert(segment.id, Some(generation));
+        self.segments_to_examine
+            .insert(segment.id, Some(generation));
         true
     }
 
     /// Returns statistics for metrics and status output.
     pub fn stats(&self, now_ms: u64) -> CollectorStats {
-        let disk = self.segments.disk();
+        let disk = self.segments.disk_usage();
         let segments = self.segments.list();
         let mut ratio: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
         let mut space = SpaceUsage::default();
@@ -287,11 +300,13 @@ impl Collector {
         }
         CollectorStats {
             space,
-            ratio: ratio
+            live_ratio: ratio
                 .into_iter()
                 .map(|(generation, (lives, all))| (generation, lives as f64 / all as f64))
                 .collect(),
-            pinned: self.planner.pinned(now_ms, &segments, &disk),
+            oldest_retained_ms: self
+                .planner
+                .oldest_retained_by_reason(now_ms, &segments, &disk),
             damaged_segments: self.planner.damaged_segments(),
             disk,
         }
@@ -311,13 +326,14 @@ impl Collector {
 pub struct CollectorStats {
     /// The log's use of its disk.
     pub space: SpaceUsage,
-    /// Fraction of live data in each generation's segments.
-    pub ratio: BTreeMap<u32, f64>,
+    /// Fraction of live data in the log segments of each generation. Data moves to a higher
+    /// generation when garbage collection copies it.
+    pub live_ratio: BTreeMap<u32, f64>,
     /// Age in milliseconds of the oldest retained sealed segment, by retention reason.
-    pub pinned: BTreeMap<&'static str, u64>,
-    /// Segments in which a living body cannot be read.
+    pub oldest_retained_ms: BTreeMap<&'static str, u64>,
+    /// Number of log segments that contain an unreadable live body.
     pub damaged_segments: usize,
-    /// The disk as a whole.
+    /// Usage of the whole disk.
     pub disk: DiskUsage,
 }
 
@@ -327,26 +343,29 @@ pub struct CollectorStats {
 /// source segment after all its readable records were moved, or when the scrubber found corruption.
 impl Collector {
     /// Checks the next batch of rows. Returns `None` when all rows are done.
-    fn examine_some(&mut self, it: &mut Examination) -> Result<Option<Step>, CollectError> {
-        let rows = self.index.rows(it.from, MAX_ROWS_PER_STEP)?;
+    fn examine_next_rows(
+        &mut self,
+        check: &mut SegmentCheck,
+    ) -> Result<Option<CollectStep>, CollectError> {
+        let rows = self.index.rows(check.next_row, MAX_ROWS_PER_STEP)?;
         let Some(&(replica, index, _)) = rows.last() else {
             return Ok(None);
         };
-        it.from = next_key(replica, index);
+        check.next_row = next_key(replica, index);
         let mut bytes = 0;
         let mut bodies = Vec::new();
         let mut damages = Vec::new();
         for (replica, index, location) in rows {
-            if location.segment != it.segment {
+            if location.segment != check.segment {
                 continue;
             }
             match read_verified_body(&self.reader, location, replica, index) {
-                Ok(_) if it.generation.is_none() => {}
+                Ok(_) if check.generation.is_none() => {}
                 Ok(body) => {
                     bytes += body.data.len();
                     bodies.push((location, body));
                     if bytes >= self.config.step_bytes {
-                        it.from = next_key(replica, index);
+                        check.next_row = next_key(replica, index);
                         break;
                     }
                 }
@@ -369,26 +388,29 @@ impl Collector {
                 Err(_) => {}
             }
         }
-        it.damaged += damages.len();
-        let moves = match it.generation {
-            Some(generation) if !bodies.is_empty() => Some(self.write(generation, bodies)?),
+        check.corrupt_count += damages.len();
+        let moves = match check.generation {
+            Some(generation) if !bodies.is_empty() => Some(self.write_copies(generation, bodies)?),
             _ => None,
         };
-        Ok(Some(Step::Examined { moves, damages }))
+        Ok(Some(CollectStep::Examined { moves, damages }))
     }
 }
 
 impl Collector {
     /// Copies the live bodies among the next records. Returns `None` at the end of the source
     /// segment.
-    fn copy_some(&mut self, job: &mut Job) -> Result<Option<Step>, CollectError> {
+    fn copy_next_records(
+        &mut self,
+        job: &mut CopyJob,
+    ) -> Result<Option<CollectStep>, CollectError> {
         let mut looked = 0;
         let mut bytes = 0;
         let mut failed = None;
         let mut ended = false;
         let mut bodies = Vec::new();
         let (index, reader, most) = (&self.index, &self.reader, self.config.step_bytes);
-        let walked = job.walk.visit(|found| {
+        let walked = job.cursor.visit(|found| {
             looked += 1;
             match found {
                 SegmentItem::End => ended = true,
@@ -420,18 +442,19 @@ impl Collector {
             ended = true;
         }
         if bodies.is_empty() {
-            return Ok((!ended).then_some(Step::Worked { bytes: 0 }));
+            return Ok((!ended).then_some(CollectStep::Worked { bytes: 0 }));
         }
         let wanted = bodies.len();
-        let moves = self.write(job.generation, bodies)?;
+        let moves = self.write_copies(job.generation, bodies)?;
         Ok(Some(match moves.moves.len() == wanted {
-            true => Step::Moved(moves),
-            false => Step::NoRoom(moves),
+            true => CollectStep::Moved(moves),
+            false => CollectStep::NoRoom(moves),
         }))
     }
 
-    /// Makes copies durable.
-    pub(super) fn write(
+    /// Writes copies of `bodies` to a segment of the given generation, fsyncs them and returns the
+    /// resulting moves.
+    pub(super) fn write_copies(
         &mut self,
         generation: u32,
         bodies: Vec<(Location, RelocatedEntry)>,
@@ -442,22 +465,22 @@ impl Collector {
             .write(generation, &bodies)
             .map_err(CollectError::Write)?;
         let places = from.into_iter().zip(copies.locations);
-        let moves: Vec<Move> = places
+        let moves: Vec<BodyMove> = places
             .zip(&bodies)
-            .map(|((from, to), body)| Move {
+            .map(|((from, to), body)| BodyMove {
                 replica: body.group,
                 index: body.index,
                 from,
                 to,
             })
             .collect();
-        self.number += 1;
+        self.last_batch_number += 1;
         let copied = moves
             .iter()
-            .map(|it| u64::from(it.to.data_len) + super::plan::COPY_OVERHEAD);
+            .map(|check| u64::from(check.to.data_len) + super::plan::COPY_OVERHEAD);
         self.copied_bytes += copied.sum::<u64>();
         Ok(MoveBatch {
-            number: self.number,
+            number: self.last_batch_number,
             moves,
             pin: copies.pin,
         })
@@ -466,20 +489,20 @@ impl Collector {
 
 /// Progress of checking one segment against its metadata rows.
 #[derive(Debug)]
-struct Examination {
+struct SegmentCheck {
     pub segment: u64,
     /// If set, the segment is being collected and readable bodies are copied to this generation.
     pub generation: Option<u32>,
-    pub from: (u32, u64),
-    pub damaged: usize,
+    pub next_row: (u32, u64),
+    pub corrupt_count: usize,
 }
 
-/// A source that is being copied.
+/// Progress of copying the live bodies out of one source segment.
 #[derive(Debug)]
-struct Job {
+struct CopyJob {
     pub source: u64,
     pub generation: u32,
-    pub walk: SegmentCursor,
+    pub cursor: SegmentCursor,
 }
 
 fn next_key(replica: u32, index: u64) -> (u32, u64) {

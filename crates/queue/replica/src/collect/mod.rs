@@ -33,12 +33,12 @@
 
 mod copy;
 mod engine;
-mod pace;
 mod plan;
 mod read;
 mod scrub;
 #[cfg(test)]
 mod tests;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,16 +48,16 @@ use wal::Location;
 use crate::state::SegmentLiveData;
 
 pub use crate::state::BodyIndex;
-pub use copy::{CollectError, edge_digest, read_verified_body};
-pub use engine::{Collector, CollectorStats, SpaceUsage, Step};
-pub use pace::ByteThrottle;
+pub use copy::{CollectError, accepted_body_digest, read_verified_body};
+pub use engine::{CollectStep, Collector, CollectorStats, SpaceUsage};
 pub use plan::{CollectionChoice, DISK_PRESSURE_PERCENT, Planner, RETENTION_REASONS};
 pub use read::{BodyReadError, BodyReader};
 pub use scrub::Scrubber;
+pub use throttle::ByteThrottle;
 
 /// A durable copy of a body. The row pointing to `from` must be updated to `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct BodyMove {
     /// Log ID of the replica that owns the row.
     pub replica: u32,
     /// Raft index of the entry.
@@ -71,12 +71,13 @@ pub struct Move {
 /// The body copies made in one collection step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MoveBatch {
-    /// Sequence number. [`Collector::on_durable`] receives the last one included in a flush.
+    /// Sequence number of this batch. [`Collector::on_durable`] receives the number of the last
+    /// batch included in a state flush.
     pub number: u64,
     /// The row updates to apply.
-    pub moves: Vec<Move>,
-    /// Pin that protects the target segments until these moves are durable
-    /// ([`wal::Segments::unpin`]).
+    pub moves: Vec<BodyMove>,
+    /// ID of the pin that keeps the target segments from being recycled until these moves are
+    /// durable. Released with [`wal::Segments::unpin`].
     pub pin: u64,
 }
 
@@ -84,7 +85,7 @@ pub struct MoveBatch {
 pub enum CollectEvent {
     /// A flush of the state is durable.
     Durable {
-        /// Sequence number of the last moves included in the flush.
+        /// Sequence number of the last batch of body moves included in the flush.
         moves: u64,
         /// Live data per segment as of the flush.
         live: BTreeMap<u64, SegmentLiveData>,
@@ -114,32 +115,33 @@ pub type OnDamage = Arc<dyn Fn(&CorruptBody) + Send + Sync>;
 pub struct CollectConfig {
     /// A segment is collected when its live percentage is below this. `None` means 25 below 60%
     /// disk usage, 50 from there, and 75 above 80%.
-    pub threshold: Option<u8>,
+    pub live_threshold_percent: Option<u8>,
     /// Minimum time in milliseconds between sealing and collecting a segment. Most of its mail is
     /// delivered by then.
     pub min_age_ms: u64,
     /// Maximum copy rate in bytes per second, unless under disk pressure.
-    pub rate: u64,
+    pub bytes_per_second: u64,
     /// Body bytes copied per step, with one flush.
     pub step_bytes: usize,
 }
 
 impl CollectConfig {
-    /// Default minimum age. Most deliverable mail leaves within a minute.
+    /// Default minimum age of a log segment before it is collected, in milliseconds. Most
+    /// deliverable mail leaves the queue within a minute.
     pub const MIN_AGE_MS: u64 = 60_000;
-    /// Default copy rate: a third of a slow disk's write bandwidth, so that mail has priority. Not
-    /// enforced above 80% disk usage.
-    pub const RATE: u64 = 32 << 20;
-    /// Default step size. Disks reach full bandwidth at 1 to 4 MiB per flush.
+    /// Default copy rate in bytes per second: a third of a slow disk's write bandwidth, so that
+    /// mail has priority. Not enforced above 80% disk usage.
+    pub const DEFAULT_BYTES_PER_SECOND: u64 = 32 << 20;
+    /// Default number of bytes copied per step. Disks reach full bandwidth at 1 to 4 MiB per flush.
     pub const STEP_BYTES: usize = 2 << 20;
 }
 
 impl Default for CollectConfig {
     fn default() -> CollectConfig {
         CollectConfig {
-            threshold: None,
+            live_threshold_percent: None,
             min_age_ms: CollectConfig::MIN_AGE_MS,
-            rate: CollectConfig::RATE,
+            bytes_per_second: CollectConfig::DEFAULT_BYTES_PER_SECOND,
             step_bytes: CollectConfig::STEP_BYTES,
         }
     }

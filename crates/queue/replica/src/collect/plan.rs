@@ -7,8 +7,8 @@ use wal::{DiskUsage, SegmentInfo};
 use super::CollectConfig;
 use crate::state::SegmentLiveData;
 
-/// Highest generation that copies are promoted to. Each generation has its own open segment, and
-/// three separate mail queued for minutes, hours and days.
+/// Highest segment generation that garbage collection copies bodies to. Each generation has its own
+/// open segment. Three generations keep apart mail that is queued for minutes, hours and days.
 pub const GENERATION_MAX: u32 = 3;
 
 /// Bytes per copy in addition to the data: the record header and the digest.
@@ -17,18 +17,20 @@ pub const COPY_OVERHEAD: u64 = 64;
 /// Disk usage percentage above which the disk is under pressure.
 pub const DISK_PRESSURE_PERCENT: u8 = 80;
 
-/// Disk usage percentage from which the second of [`THRESHOLDS`] applies.
+/// Disk usage percentage from which the middle value of [`LIVE_PERCENT_THRESHOLDS`] applies.
 const MODERATE_USAGE_PERCENT: u8 = 60;
 
-/// Live percentage thresholds for disk usage below [`MODERATE_USAGE_PERCENT`], above it, and above
+/// A segment is collected when its percentage of live data is below the threshold. The three values
+/// apply to disk usage below [`MODERATE_USAGE_PERCENT`], above it, and above
 /// [`DISK_PRESSURE_PERCENT`].
-const THRESHOLDS: [u8; 3] = [25, 50, 75];
+const LIVE_PERCENT_THRESHOLDS: [u8; 3] = [25, 50, 75];
 
-/// Under disk pressure the minimum age is divided by this. Most mail leaves within two seconds.
+/// Under disk pressure, the minimum age of a segment before collection is divided by this factor.
+/// Most mail leaves the queue within two seconds.
 const PRESSURE_AGE_DIVISOR: u64 = 30;
 
-/// Maximum source segments whose moves are not yet durable. Lets copying run ahead of state
-/// flushes.
+/// Maximum number of source segments whose body moves are not yet durable. Lets copying run ahead
+/// of state flushes.
 const MAX_PENDING_SOURCES: usize = 8;
 
 /// Retry delay for a segment with a corrupt body, in milliseconds.
@@ -38,7 +40,7 @@ const CORRUPT_RETRY_MS: u64 = 3_600_000;
 /// because space returns sooner.
 const NO_SPACE_RETRY_MS: u64 = 1_000;
 
-/// Reasons a sealed segment is retained. See [`Planner::pinned`].
+/// Reasons a sealed segment is retained. See [`Planner::oldest_retained_by_reason`].
 pub const RETENTION_REASONS: [&str; 6] = [
     "collecting",
     "damaged",
@@ -62,8 +64,8 @@ pub struct CollectionChoice {
 pub struct Planner {
     config: CollectConfig,
     capacity: u64,
-    /// When each sealed segment was first seen, milliseconds.
-    sealed: BTreeMap<u64, u64>,
+    /// Time in milliseconds at which each segment was first seen sealed, by segment ID.
+    sealed_at_ms: BTreeMap<u64, u64>,
     busy: BTreeSet<u64>,
     /// Earliest retry time of each postponed segment, in milliseconds.
     retry_at: BTreeMap<u64, u64>,
@@ -76,15 +78,15 @@ impl Planner {
         Planner {
             config,
             capacity,
-            sealed: BTreeMap::new(),
+            sealed_at_ms: BTreeMap::new(),
             busy: BTreeSet::new(),
             retry_at: BTreeMap::new(),
             damaged: BTreeSet::new(),
         }
     }
 
-    /// The emptiest segment that may be collected now.
-    pub fn next(
+    /// Returns the segment with the least live data among those that may be collected now.
+    pub fn next_segment(
         &mut self,
         now_ms: u64,
         segments: &[SegmentInfo],
@@ -100,7 +102,7 @@ impl Planner {
         let cost = |segment: &SegmentInfo| copy_bytes(live.get(&segment.id).copied());
         segments
             .iter()
-            .filter(|segment| self.reason(now_ms, segment, disk).is_none())
+            .filter(|segment| self.retention_reason(now_ms, segment, disk).is_none())
             .filter(|segment| cost(segment) > 0 && cost(segment) * 100 < threshold * self.capacity)
             .min_by_key(|segment| cost(segment))
             .map(|segment| CollectionChoice {
@@ -109,13 +111,13 @@ impl Planner {
             })
     }
 
-    /// Notes which segments are sealed and since when.
+    /// Records when each segment was first seen sealed, and forgets segments that no longer exist.
     fn sync_segments(&mut self, now_ms: u64, segments: &[SegmentInfo]) {
         let known: BTreeSet<u64> = segments.iter().map(|segment| segment.id).collect();
         for segment in segments.iter().filter(|segment| segment.sealed) {
-            self.sealed.entry(segment.id).or_insert(now_ms);
+            self.sealed_at_ms.entry(segment.id).or_insert(now_ms);
         }
-        self.sealed.retain(|id, _| known.contains(id));
+        self.sealed_at_ms.retain(|id, _| known.contains(id));
         self.busy.retain(|id| known.contains(id));
         self.damaged.retain(|id| known.contains(id));
         self.retry_at
@@ -123,9 +125,14 @@ impl Planner {
     }
 
     /// Returns the reason a segment cannot be collected regardless of its live data, if any.
-    fn reason(&self, now_ms: u64, segment: &SegmentInfo, disk: &DiskUsage) -> Option<&'static str> {
+    fn retention_reason(
+        &self,
+        now_ms: u64,
+        segment: &SegmentInfo,
+        disk: &DiskUsage,
+    ) -> Option<&'static str> {
         let age = self
-            .sealed
+            .sealed_at_ms
             .get(&segment.id)
             .map_or(0, |since| now_ms.saturating_sub(*since));
         if !segment.sealed {
@@ -148,18 +155,20 @@ impl Planner {
 
     /// Returns the live percentage below which a segment is collected.
     pub fn threshold(&self, disk: &DiskUsage) -> u8 {
-        let [usual, half, pressed] = THRESHOLDS;
-        self.config.threshold.unwrap_or(match disk.percent {
-            percent if percent > DISK_PRESSURE_PERCENT || disk.full => pressed,
-            percent if percent >= MODERATE_USAGE_PERCENT => half,
-            _ => usual,
-        })
+        let [usual, half, pressed] = LIVE_PERCENT_THRESHOLDS;
+        self.config
+            .live_threshold_percent
+            .unwrap_or(match disk.used_percent {
+                percent if percent > DISK_PRESSURE_PERCENT || disk.full => pressed,
+                percent if percent >= MODERATE_USAGE_PERCENT => half,
+                _ => usual,
+            })
     }
 
     /// Returns the minimum segment age. Waiting for delivery saves copies, but space matters more
     /// when it is short.
     fn min_age(&self, disk: &DiskUsage) -> u64 {
-        match disk.percent {
+        match disk.used_percent {
             _ if disk.full => 0,
             percent if percent > DISK_PRESSURE_PERCENT => {
                 self.config.min_age_ms / PRESSURE_AGE_DIVISOR
@@ -190,7 +199,7 @@ impl Planner {
     }
 
     /// Postpones a segment because there was no space for its live data.
-    pub fn no_room(&mut self, source: u64, now_ms: u64) {
+    pub fn postpone_for_no_space(&mut self, source: u64, now_ms: u64) {
         self.retry_at.insert(source, now_ms + NO_SPACE_RETRY_MS);
     }
 
@@ -200,7 +209,7 @@ impl Planner {
     }
 
     /// Returns the age in milliseconds of the oldest retained sealed segment, by retention reason.
-    pub fn pinned(
+    pub fn oldest_retained_by_reason(
         &self,
         now_ms: u64,
         segments: &[SegmentInfo],
@@ -208,9 +217,11 @@ impl Planner {
     ) -> BTreeMap<&'static str, u64> {
         let mut oldest = BTreeMap::new();
         for segment in segments.iter().filter(|segment| segment.sealed) {
-            let reason = self.reason(now_ms, segment, disk).unwrap_or("live");
+            let reason = self
+                .retention_reason(now_ms, segment, disk)
+                .unwrap_or("live");
             let age = self
-                .sealed
+                .sealed_at_ms
                 .get(&segment.id)
                 .map_or(0, |at| now_ms.saturating_sub(*at));
             let entry = oldest.entry(reason).or_insert(0);
@@ -241,7 +252,7 @@ mod tests {
         }
     }
 
-    fn percent_lives(percent: u64) -> SegmentLiveData {
+    fn live_data_percent(percent: u64) -> SegmentLiveData {
         SegmentLiveData {
             bytes: CAPACITY * percent / 100 - COPY_OVERHEAD,
             count: 1,
@@ -250,31 +261,39 @@ mod tests {
 
     fn disk(percent: u8) -> DiskUsage {
         DiskUsage {
-            percent,
+            used_percent: percent,
             full: percent > 95,
             ..DiskUsage::default()
         }
     }
 
-    fn chosen(percent: u8, lives: u64, age: u64) -> Option<u64> {
+    fn chosen_segment(percent: u8, live_percent: u64, age: u64) -> Option<u64> {
         let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
         let segments = [segment(7, 0)];
-        let live = [(7, percent_lives(lives))].into();
-        planner.next(0, &segments, &live, &disk(percent));
-        let choice = planner.next(age, &segments, &live, &disk(percent));
+        let live = [(7, live_data_percent(live_percent))].into();
+        planner.next_segment(0, &segments, &live, &disk(percent));
+        let choice = planner.next_segment(age, &segments, &live, &disk(percent));
         choice.map(|choice| choice.source)
     }
 
     #[test]
     fn threshold_and_min_age_follow_disk_usage() {
-        assert_eq!(chosen(10, 24, 60_000), Some(7));
-        assert_eq!(chosen(10, 26, 60_000), None);
-        assert_eq!(chosen(10, 24, 59_999), None, "young");
-        assert_eq!(chosen(60, 49, 60_000), Some(7));
-        assert_eq!(chosen(80, 51, 60_000), None);
-        assert_eq!(chosen(81, 74, 2_000), Some(7), "a pressed disk waits less");
-        assert_eq!(chosen(81, 76, 90_000), None);
-        assert_eq!(chosen(96, 74, 0), Some(7), "a full one does not wait");
+        assert_eq!(chosen_segment(10, 24, 60_000), Some(7));
+        assert_eq!(chosen_segment(10, 26, 60_000), None);
+        assert_eq!(chosen_segment(10, 24, 59_999), None, "young");
+        assert_eq!(chosen_segment(60, 49, 60_000), Some(7));
+        assert_eq!(chosen_segment(80, 51, 60_000), None);
+        assert_eq!(
+            chosen_segment(81, 74, 2_000),
+            Some(7),
+            "a pressed disk waits less"
+        );
+        assert_eq!(chosen_segment(81, 76, 90_000), None);
+        assert_eq!(
+            chosen_segment(96, 74, 0),
+            Some(7),
+            "a full one does not wait"
+        );
     }
 
     #[test]
@@ -286,9 +305,10 @@ mod tests {
         segments[4].generation = 2;
         let live = [(1, 1), (2, 1), (3, 20), (4, 10), (5, 15)];
         let live = live
-            .map(|(id, percent)| (id, percent_lives(percent)))
+            .map(|(id, percent)| (id, live_data_percent(percent)))
             .into();
-        let next = |planner: &mut Planner, now| planner.next(now, &segments, &live, &disk(0));
+        let next =
+            |planner: &mut Planner, now| planner.next_segment(now, &segments, &live, &disk(0));
         assert_eq!(next(&mut planner, 0), None);
         let mut order = Vec::new();
         while let Some(choice) = next(&mut planner, 60_000) {
@@ -302,16 +322,16 @@ mod tests {
     fn corrupt_segment_does_not_block_others() {
         let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
         let segments = [segment(1, 0), segment(2, 0)];
-        let live = [(1, percent_lives(1)), (2, percent_lives(2))].into();
+        let live = [(1, live_data_percent(1)), (2, live_data_percent(2))].into();
         let next = |planner: &mut Planner, now| {
-            let choice = planner.next(now, &segments, &live, &disk(0));
+            let choice = planner.next_segment(now, &segments, &live, &disk(0));
             choice.map(|choice| choice.source)
         };
         next(&mut planner, 0);
         assert_eq!(next(&mut planner, 60_000), Some(1));
         planner.damaged(1, 60_000);
         assert_eq!(next(&mut planner, 60_001), Some(2));
-        let pinned = planner.pinned(60_001, &segments, &disk(0));
+        let pinned = planner.oldest_retained_by_reason(60_001, &segments, &disk(0));
         assert_eq!(pinned["damaged"], 60_001);
         assert_eq!(
             next(&mut planner, 60_000 + CORRUPT_RETRY_MS),

@@ -19,8 +19,8 @@ pub struct BodyReadError {
 }
 
 impl BodyReadError {
-    /// Converts a recycled error into corruption. Segments that the durable state refers to are
-    /// never recycled, so this one was lost.
+    /// Converts a "segment recycled" error into a corruption error. Segments that the durable state
+    /// refers to are never recycled, so the segment was lost.
     fn into_damage(self) -> BodyReadError {
         let BodyReadError { location, error } = self;
         let error = match error {
@@ -39,7 +39,7 @@ impl BodyReadError {
 pub(super) const SEGMENT_MISSING: &str =
     "the segment's file is missing, and mail that lives lies in it";
 
-/// Reads bodies; cheap to clone.
+/// Reads message bodies from the log, following moves made by garbage collection. Cheap to clone.
 #[derive(Clone)]
 pub struct BodyReader {
     reader: LogReader,

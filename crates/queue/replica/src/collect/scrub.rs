@@ -1,5 +1,5 @@
-//! The scrubber: reads all sealed segments, slowly, again and again, so that damage is found while
-//! other replicas still have what it hit.
+//! The scrubber, which slowly and repeatedly reads all sealed log segments to detect corruption
+//! while other replicas still have an intact copy.
 
 use std::io;
 
@@ -8,10 +8,10 @@ use wal::{SegmentCursor, SegmentItem, Segments};
 use super::ByteThrottle;
 
 /// Scrub rate in bytes per second: about 1% of a server disk's read bandwidth.
-pub const RATE: u64 = 2 << 20;
+pub const SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
 
-/// Maximum duration of a full pass in seconds. A store too large for that at [`RATE`] is read
-/// faster.
+/// Maximum duration of a full pass in seconds. A store too large for that at
+/// [`SCRUB_BYTES_PER_SECOND`] is read faster.
 const PASS_MAX_SECONDS: u64 = 14 * 86_400;
 
 /// Minimum duration of a full pass in seconds, so that a small store is not reread constantly.
@@ -20,21 +20,21 @@ const PASS_MIN_SECONDS: u64 = 86_400;
 /// Bytes read per step: a few milliseconds of disk time.
 pub const STEP_BYTES: u64 = 256 << 10;
 
-/// Pause when there is nothing to read, microseconds.
-const IDLE_US: u64 = 1_000_000;
+/// Pause of the scrubber when there is nothing to read, in microseconds.
+const IDLE_PAUSE_US: u64 = 1_000_000;
 
 /// State of the background checksum scrubber.
 #[derive(Debug, Default)]
 pub struct Scrubber {
-    walk: Option<(u64, SegmentCursor)>,
-    /// The last segment that was begun.
-    last: Option<u64>,
+    cursor: Option<(u64, SegmentCursor)>,
+    /// ID of the segment that the scrubber opened most recently.
+    last_segment: Option<u64>,
     /// Whether corruption was found in the current segment.
-    suspicious: bool,
-    pace: ByteThrottle,
+    corruption_found: bool,
+    throttle: ByteThrottle,
     /// Bytes read since startup.
     pub read_bytes: u64,
-    /// Passes ended since the start.
+    /// Number of complete passes over the log since startup.
     pub passes: u64,
 }
 
@@ -50,27 +50,26 @@ impl Scrubber {
             .collect();
         let total = (sealed.len() as u64 * segment_bytes).max(1);
         let rate = (total / PASS_MIN_SECONDS)
-            .min(RATE)
+            .min(SCRUB_BYTES_PER_SECOND)
             .max(total / PASS_MAX_SECONDS);
-        let Some((id, mut walk)) = self.walk.take() else {
-            let suspect = self.begin(segments, &sealed);
-            if self.walk.is_none() {
-                // The end of a pass, or nothing is sealed: without a pause this would be a loop
-                // that never sleeps.
-                self.pace.pause(IDLE_US, now_us);
+        let Some((id, mut walk)) = self.cursor.take() else {
+            let suspect = self.open_next_segment(segments, &sealed);
+            if self.cursor.is_none() {
+                // The pass has ended or no segment is sealed. Pause to avoid a busy loop.
+                self.throttle.pause(IDLE_PAUSE_US, now_us);
             }
             return suspect;
         };
         if !sealed.contains(&id) {
             // The segment was recycled during the pass, which takes a day, and its file now holds
             // another segment.
-            self.suspicious = false;
+            self.corruption_found = false;
             return None;
         }
         let from = walk.offset();
         let mut ended = false;
         let mut left = STEP_BYTES;
-        let suspicious = &mut self.suspicious;
+        let suspicious = &mut self.corruption_found;
         let result = walk.visit(|found| {
             match found {
                 SegmentItem::End => ended = true,
@@ -90,34 +89,34 @@ impl Scrubber {
         if let Err(error) = result {
             // The rest of the segment is checked through its metadata rows, one body at a time.
             log_unreadable(id, &error);
-            (self.suspicious, ended) = (true, true);
+            (self.corruption_found, ended) = (true, true);
         }
         let read = walk.offset().saturating_sub(from);
         self.read_bytes += read;
-        self.pace.record(read, rate, now_us);
+        self.throttle.record(read, rate, now_us);
         if !ended {
-            self.walk = Some((id, walk));
+            self.cursor = Some((id, walk));
             return None;
         }
-        let suspicious = std::mem::take(&mut self.suspicious);
+        let suspicious = std::mem::take(&mut self.corruption_found);
         (suspicious && still_exists).then_some(id)
     }
 
     /// Opens the next segment. Returns its ID if it cannot be opened.
-    fn begin(&mut self, segments: &Segments, sealed: &[u64]) -> Option<u64> {
+    fn open_next_segment(&mut self, segments: &Segments, sealed: &[u64]) -> Option<u64> {
         let next = sealed
             .iter()
-            .find(|id| self.last.is_none_or(|last| **id > last));
+            .find(|id| self.last_segment.is_none_or(|last| **id > last));
         let Some(&next) = next else {
-            self.passes += u64::from(self.last.is_some());
-            self.last = None;
+            self.passes += u64::from(self.last_segment.is_some());
+            self.last_segment = None;
             return None;
         };
-        self.last = Some(next);
-        self.suspicious = false;
+        self.last_segment = Some(next);
+        self.corruption_found = false;
         match SegmentCursor::begin_on_device(segments, next) {
             Ok(walk) => {
-                self.walk = walk.map(|walk| (next, walk));
+                self.cursor = walk.map(|walk| (next, walk));
                 None
             }
             Err(error) => {
@@ -127,9 +126,9 @@ impl Scrubber {
         }
     }
 
-    /// How long until the next step.
-    pub fn wait(&self, now_us: u64) -> std::time::Duration {
-        self.pace.wait(now_us)
+    /// Returns how long to wait before the next scrub step.
+    pub fn delay(&self, now_us: u64) -> std::time::Duration {
+        self.throttle.delay(now_us)
     }
 }
 

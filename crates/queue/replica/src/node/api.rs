@@ -9,13 +9,13 @@ pub use raft::eraftpb::Message;
 use super::{Membership, SnapshotAction, SnapshotInput};
 use wal::{EntryKind, Location, WriteTask};
 
-/// One tick of every group, milliseconds. All times of a group are counted in ticks.
+/// Length of one Raft tick in milliseconds. A Raft group measures all times in ticks.
 pub const TICK_MS: u64 = 50;
 /// Range of the randomized election timeout in ticks: 750 ms to 1.25 s. A lost leader is noticed in
 /// about a second, but a slow fsync does not trigger an election.
 pub const ELECTION_TICKS: Range<usize> = 15..25;
-/// Ticks between heartbeats: 100 ms. A queue node sends the newest of each group together, every
-/// 200 ms.
+/// Ticks between Raft heartbeats: 100 ms. A queue node batches them, sending only the latest
+/// heartbeat of each group every 200 ms.
 pub const HEARTBEAT_TICKS: usize = 2;
 
 /// Resource limits for one Raft group. The defaults are for production; the simulation uses smaller
@@ -35,12 +35,12 @@ pub struct Limits {
     /// Maximum bytes dispatched but not yet applied. Beyond this a leader responds
     /// `Busy` and a follower drops appends.
     pub unapplied_bytes: u64,
-    /// Entries in one proposal to Raft.
+    /// Maximum number of entries in one proposal to Raft.
     pub proposal_entries: usize,
     /// Maximum bytes in one proposal to Raft (at least one entry is proposed).
     pub proposal_bytes: usize,
-    /// Ticks of silence after which a follower no longer holds up truncation, once the log's budget
-    /// is used up: 10 min.
+    /// Ticks without a message after which a follower no longer blocks log truncation, if the log
+    /// is over its disk budget. Defaults to 10 minutes.
     pub silent_ticks: u64,
     /// Ticks after which a stalled follower with a full disk stops blocking truncation on a leader
     /// whose disk is also full. The default of 10 s spans many state flushes.
@@ -83,9 +83,10 @@ pub struct GroupConfig {
     pub peer_id: u64,
     /// The members as of the applied index.
     pub members: Membership,
-    /// See [`ELECTION_TICKS`]; a range of one pins it for simulation.
+    /// Range of the election timeout in ticks. See [`ELECTION_TICKS`]. Simulations use a
+    /// single-value range to make it deterministic.
     pub election_ticks: Range<usize>,
-    /// See [`HEARTBEAT_TICKS`].
+    /// Ticks between Raft heartbeats. See [`HEARTBEAT_TICKS`].
     pub heartbeat_ticks: usize,
     /// Resource limits.
     pub limits: Limits,
@@ -116,7 +117,7 @@ impl GroupConfig {
 pub enum StartError {
     /// The log ends before an entry that is known to have been written.
     #[error(
-        "group {group}: the log ends at entry {last}, but {what} says {known}: acknowledged entries are missing. \
+        "group {group}: the log ends at entry {last}, but {what} says {known_index}: acknowledged entries are missing. \
          Do not start this replica again; give its node a new id"
     )]
     LogTooShort {
@@ -124,12 +125,13 @@ pub enum StartError {
         group: u32,
         /// Last entry in the log.
         last: u64,
-        /// The source of the higher index.
+        /// Describes what recorded the missing index: the Raft hard state or the state store.
         what: &'static str,
-        /// The index recorded by that source.
-        known: u64,
+        /// Index of an entry that is known to have been written.
+        known_index: u64,
     },
-    /// The state store is older than what the log still holds.
+    /// The state store's applied index is older than the start of the log, so the entries in
+    /// between cannot be replayed.
     #[error(
         "group {group}: the state store ends at entry {applied}, but the log begins at {first}. Do not start this \
          replica again; give its node a new id"
@@ -152,45 +154,49 @@ pub enum StartError {
     },
 }
 
-/// When a proposal is answered.
+/// The point at which the proposer of an entry gets its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ack {
-    /// When it is committed: it is durable on a majority.
+pub enum AckMode {
+    /// Respond when the entry is committed, that is, durable on a majority.
     Commit,
-    /// When the driver has applied it.
+    /// Respond when the entry has been applied to the state machine.
     Apply,
 }
 
 /// A request to append an entry to the log.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// Caller-chosen ID, returned exactly once in a `Committed`, `Unknown` or `Refused` action.
+    /// Caller-chosen ID, returned exactly once in a `CommittedEntry`, `Unknown` or `Refused`
+    /// action.
     pub ticket: u64,
-    /// The command.
+    /// The encoded state machine command.
     pub context: Bytes,
-    /// The body.
+    /// The message body carried by the entry, if any.
     pub data: Bytes,
-    /// When it is answered.
-    pub ack: Ack,
-    /// Whether the entry settles items, grants leases or maintains lease sessions, and so may use
-    /// the log's reserve (see [`WriteTask::urgent`]).
+    /// Whether the proposer gets its response on commit or on apply.
+    pub ack: AckMode,
+    /// Whether the entry may use the disk space reserved for when the disk is full (see
+    /// [`WriteTask::urgent`]). True for entries that settle items, grant leases or maintain lease
+    /// sessions.
     pub urgent: bool,
 }
 
 /// An input event for a Raft group.
 #[derive(Debug)]
 pub enum Input {
-    /// [`TICK_MS`] passed. At most one a wake-up after a pause.
+    /// One tick ([`TICK_MS`]) has passed. After a pause, send at most one tick per wake-up instead
+    /// of catching up.
     Tick,
     /// A message from another replica. Local-only message types are dropped.
     Step(Message),
     /// Entries to append, in this order.
     Propose(Vec<Proposal>),
-    /// The write of this number, and all before it, are durable. In order.
+    /// The log write with this number and all earlier writes are durable. Must be reported in write
+    /// order.
     Persisted {
-        /// [`WriteTask::number`].
+        /// The [`WriteTask::number`] of the durable write.
         number: u64,
-        /// Where its entries lie: (index, location).
+        /// The `(index, location)` of each entry in the write.
         locations: Vec<(u64, Location)>,
     },
     /// The state machine has applied all entries up to this index.
@@ -198,14 +204,15 @@ pub enum Input {
         /// Raft index.
         index: u64,
     },
-    /// The answer to [`Action::Fetch`]; empty if it cannot be read (Raft asks again by itself).
+    /// The entries requested by [`Action::Fetch`]. Empty if they cannot be read, in which case Raft
+    /// requests them again.
     Fetched {
         /// ID from the [`Action::Fetch`].
         id: u64,
         /// (index, context, data), in order.
         entries: Vec<(u64, Bytes, Bytes)>,
     },
-    /// The log collector moved entries: (index, old place, new place).
+    /// Log garbage collection moved these entries, given as `(index, old location, new location)`.
     Relocated(Vec<(u64, Location, Location)>),
     /// Transfers leadership.
     TransferLeader {
@@ -213,7 +220,7 @@ pub enum Input {
         to: Option<u64>,
     },
     /// Sets the desired membership.
-    Plan(super::Plan),
+    Plan(super::MembershipPlan),
     /// A replica's disk became full or has space again. A full follower receives no appends while
     /// the others form a majority.
     PeerFull {
@@ -238,15 +245,15 @@ pub enum Input {
 
 /// One committed entry to apply.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// Raft index.
     pub index: u64,
     /// Raft term.
     pub term: u64,
     /// A command or a change of membership.
     pub kind: EntryKind,
-    /// The command; `None`: no longer cached, read it at `location`. Empty: the no-op of a new
-    /// leader.
+    /// The encoded command. `None` if it is no longer cached and must be read from `location`.
+    /// Empty for a new leader's no-op entry.
     pub context: Option<Bytes>,
     /// The body, while it is cached.
     pub data: Option<Bytes>,
@@ -272,7 +279,7 @@ pub enum Role {
 pub enum ProposalRejection {
     /// Another replica leads.
     NotLeader {
-        /// Its peer id, when known.
+        /// Peer ID of the leader, if known.
         leader: Option<u64>,
     },
     /// Too much data is already in flight.
@@ -284,18 +291,18 @@ pub enum ProposalRejection {
 pub enum AbortReason {
     /// The leader has an acknowledgement from this replica for entries missing from its log.
     #[error(
-        "group {group}: the leader says that this replica holds entry {known}, but its log ends at {last}: acknowledged \
+        "group {group}: the leader says that this replica holds entry {known_index}, but its log ends at {last}: acknowledged \
          entries were lost. Replace this node's id"
     )]
     LostEntries {
         /// Raft group number.
         group: u32,
-        /// Our last entry.
+        /// Index of the last entry in this replica's log.
         last: u64,
         /// Index that the leader says this replica holds.
-        known: u64,
+        known_index: u64,
     },
-    /// The disk did not answer for [`Limits::hung_disk_ticks`].
+    /// A disk write has been pending for [`Limits::hung_disk_ticks`].
     #[error(
         "group {group}: the disk owes this replica write {number} for {ticks} ticks of 50 ms. Check the device"
     )]
@@ -330,7 +337,7 @@ pub struct FetchEntry {
     pub location: Location,
 }
 
-/// An action for the driver to perform. Actions must be performed in order.
+/// An action that a Raft group asks its caller to perform. Actions must be performed in order.
 #[derive(Debug)]
 pub enum Action {
     /// Send each message to the replica in its `to` field. See [`is_bulk`].
@@ -338,24 +345,25 @@ pub enum Action {
     /// Write to the log in task number order, then report [`Input::Persisted`].
     Write(WriteTask),
     /// Apply the entries to the state machine in order, then report [`Input::Applied`].
-    Apply(Vec<Committed>),
+    Apply(Vec<CommittedEntry>),
     /// A proposal is committed. Comes before the [`Action::Apply`] that holds its index.
-    Committed {
-        /// [`Proposal::ticket`].
+    CommittedEntry {
+        /// The [`Proposal::ticket`] of the committed proposal.
         ticket: u64,
         /// Raft index.
         index: u64,
-        /// [`Ack::Apply`]: answer when this index is applied.
-        ack: Ack,
+        /// When to respond to the proposer. For [`AckMode::Apply`], wait until this index is
+        /// applied.
+        ack: AckMode,
     },
     /// The outcome of a proposal is unknown; it may still be committed.
     Unknown {
-        /// [`Proposal::ticket`].
+        /// The [`Proposal::ticket`] of the proposal whose outcome is unknown.
         ticket: u64,
     },
     /// A proposal was rejected.
     Refused {
-        /// [`Proposal::ticket`].
+        /// The [`Proposal::ticket`] of the rejected proposal.
         ticket: u64,
         /// Reason for the rejection.
         reason: ProposalRejection,
@@ -379,21 +387,22 @@ pub enum Action {
         /// Consecutive entries to read.
         entries: Vec<FetchEntry>,
     },
-    /// The members changed with this entry: to be persisted together with its applied index.
+    /// This entry changed the membership. Persist the new membership together with the applied
+    /// index.
     ConfChanged {
         /// Raft index.
         index: u64,
         /// The new membership.
         members: Membership,
     },
-    /// The log before this entry is not needed any more.
+    /// Log entries before `first` are no longer needed.
     Truncated {
         /// First entry that is kept.
         first: u64,
     },
-    /// A snapshot is to be made, sent, installed, or is of no use.
+    /// Create, send, install or discard a snapshot.
     Snapshot(SnapshotAction),
-    /// This replica must stop; nothing comes after it.
+    /// This replica must stop. No further actions follow.
     Abort {
         /// Reason for stopping.
         reason: AbortReason,
@@ -409,7 +418,7 @@ pub struct PeerStatus {
     pub matched: u64,
     /// Next index to send to the peer.
     pub next: u64,
-    /// `probe`, `replicate`, `snapshot`.
+    /// The peer's raft-rs replication state: `probe`, `replicate` or `snapshot`.
     pub state: &'static str,
     /// Whether the peer is a learner.
     pub learner: bool,
@@ -452,7 +461,7 @@ pub struct GroupStatus {
     pub disk_stalled: bool,
     /// The members.
     pub members: Membership,
-    /// Empty unless this replica leads.
+    /// Replication status of each other member. Empty unless this replica is the leader.
     pub peers: Vec<PeerStatus>,
 }
 

@@ -12,14 +12,14 @@ use raft::eraftpb::{
 use raft::{Config, GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
 use wal::{EntryKind, HardState, Location, WriteTask};
 
-use super::planted::Mutation;
+use super::planted::PlantedBug;
+use super::reconcile::{MembershipPlan, MembershipStep, PeerView, next_step};
 use super::snapshot::{
-    CREDIT_MAX, IncomingSnapshot, OutgoingSnapshot, SnapshotAction, SnapshotInput,
+    APPEND_ALLOWANCE_BYTES_MAX, IncomingSnapshot, OutgoingSnapshot, SnapshotAction, SnapshotInput,
 };
-use super::steps::{MembershipStep, PeerView, Plan, next_step};
 use super::{
-    AbortReason, Ack, Action, Committed, FetchEntry, GroupConfig, GroupStatus, Input, Membership,
-    PeerStatus, Proposal, ProposalRejection, Role, SnapshotMeta, StartError,
+    AbortReason, AckMode, Action, CommittedEntry, FetchEntry, GroupConfig, GroupStatus, Input,
+    Membership, PeerStatus, Proposal, ProposalRejection, Role, SnapshotMeta, StartError,
 };
 use crate::storage::{FetchRequest, GroupLog, hard_state_from_log, hard_state_to_log, to_log};
 use crate::trace;
@@ -33,11 +33,12 @@ const CACHED_APPLIED_ENTRIES: u64 = 32;
 /// this bounds memory.
 const FETCHES_MAX: usize = 4;
 
-/// Maximum waiters per read. A group has fewer replicas, so more would be duplicates.
+/// Maximum number of raft-rs requests that wait for one log read. A group has fewer replicas than
+/// this, so any more would be duplicates.
 const FETCH_CONTEXTS_MAX: usize = 16;
 
-/// Election timeouts a write may stay pending before leadership is transferred.
-const LATE_ELECTION_TIMEOUTS: u64 = 2;
+/// Number of election timeouts that a disk write may stay pending before leadership is transferred.
+const DISK_STALL_ELECTION_TIMEOUTS: u64 = 2;
 
 /// Ticks between transfer attempts by a leader with a full disk: one second. Avoids an election
 /// storm if the successor is full too.
@@ -45,17 +46,18 @@ const FULL_DISK_TRANSFER_TICKS: u64 = 20;
 
 /// Ticks after which a snapshot that Raft has not picked up is dropped: 30 s. Raft asks on every
 /// heartbeat response, so the follower must be gone.
-const OFFER_TICKS: u64 = 600;
+const SNAPSHOT_OFFER_TIMEOUT_TICKS: u64 = 600;
 
-/// Initial backoff in ticks after a failed snapshot, doubling up to [`RETRY_TICKS_MAX`]. Avoids
-/// retrying a follower with a full disk on every heartbeat.
-const RETRY_TICKS: u64 = 20;
+/// Initial backoff in ticks after a failed snapshot, doubling up to [`SNAPSHOT_RETRY_TICKS_MAX`].
+/// Avoids retrying a follower with a full disk on every heartbeat.
+const SNAPSHOT_RETRY_TICKS: u64 = 20;
 
-/// See [`RETRY_TICKS`]: half a minute.
-const RETRY_TICKS_MAX: u64 = 600;
+/// Maximum backoff in ticks after repeated snapshot failures: 30 s. See [`SNAPSHOT_RETRY_TICKS`].
+const SNAPSHOT_RETRY_TICKS_MAX: u64 = 600;
 
-/// Ticks between reconciliation checks: 200 ms.
-const STEP_TICKS: u64 = 4;
+/// Ticks between the leader's checks of the group's membership against the desired membership: 200
+/// ms.
+const RECONCILE_INTERVAL_TICKS: u64 = 4;
 
 /// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one
 /// second.
@@ -64,7 +66,7 @@ const CAUGHT_UP_TICKS: u64 = 20;
 /// Ticks the preferred leader must be healthy before receiving leadership: five seconds. A
 /// restarted node has other work first, and each transfer rejects proposals for about as long as an
 /// election.
-const FIT_TICKS: u64 = 100;
+const PREFERRED_LEADER_HEALTHY_TICKS: u64 = 100;
 
 /// Ticks between attempts to transfer leadership to the preferred leader: ten seconds, since
 /// nothing waits for it.
@@ -75,24 +77,25 @@ const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
 
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Waiter {
+pub(super) struct PendingProposal {
     pub(super) term: u64,
     pub(super) ticket: u64,
-    pub(super) ack: Ack,
+    pub(super) ack: AckMode,
     pub(super) urgent: bool,
 }
 
-/// A Ready with a write, and the Readys without one that came after it.
+/// A raft-rs `Ready` whose log write is not yet durable, together with any later `Ready`s that have
+/// no write.
 #[derive(Debug)]
-pub(super) struct Unpersisted {
+pub(super) struct UnpersistedReady {
     pub(super) number: u64,
     /// Number of the last following `Ready` without a write. It counts as persisted together with
     /// this one.
-    pub(super) last: u64,
+    pub(super) last_ready_number: u64,
     /// Messages to send once the write is durable.
     pub(super) messages: Vec<Message>,
-    /// [`Group::ticks`] when it was submitted.
-    pub(super) since: u64,
+    /// Value of [`Group::ticks`] when the write was submitted.
+    pub(super) submitted_at_tick: u64,
 }
 
 /// The last reported role, term and leader.
@@ -106,11 +109,11 @@ pub(super) struct RoleState {
 /// One replica of one Raft group.
 pub struct Group {
     pub(super) config: GroupConfig,
-    pub(super) raw: RawNode<GroupLog>,
+    pub(super) raw_node: RawNode<GroupLog>,
     pub(super) actions: Vec<Action>,
-    /// Proposals by index.
-    pub(super) waiters: BTreeMap<u64, Waiter>,
-    unpersisted: VecDeque<Unpersisted>,
+    /// Uncommitted proposals, by log index.
+    pub(super) pending_proposals: BTreeMap<u64, PendingProposal>,
+    unpersisted: VecDeque<UnpersistedReady>,
     /// Number of the last `Ready` whose new term or vote is not yet durable, or 0.
     unsynced_vote: u64,
     /// Leader messages held back until `unsynced_vote` is durable.
@@ -118,8 +121,8 @@ pub struct Group {
     /// A commit index update to piggyback on the next write. Nothing waits for it.
     deferred_commit: Option<HardState>,
     role_state: RoleState,
-    /// This leader's first entry.
-    noop: Option<u64>,
+    /// Index of the no-op entry that this replica appended on becoming leader.
+    noop_index: Option<u64>,
     ticks: u64,
     /// Last index dispatched to the state machine.
     dispatched_index: u64,
@@ -131,25 +134,26 @@ pub struct Group {
     /// Tick of the last message from a current leader.
     last_leader_contact: Option<u64>,
     pub(super) needs_snapshot: BTreeSet<u64>,
-    /// Index persisted by every member that the log waits for. Truncation does not pass it.
+    /// Highest index up to which the log may be truncated: the index persisted by every member that
+    /// truncation waits for.
     truncation_floor: u64,
     /// Peers with a full disk, possibly including this one.
-    pub(super) full: BTreeSet<u64>,
+    pub(super) disk_full_peers: BTreeSet<u64>,
     /// Each peer's matched index and the tick at which it was first seen.
     last_progress: BTreeMap<u64, (u64, u64)>,
     fetches: BTreeMap<u64, PendingFetch>,
     next_fetch: u64,
     pub(super) members: Membership,
-    steps: super::steps::MembershipReconciler,
-    snapshots: super::snapshot::Snapshots,
+    reconciler: super::reconcile::MembershipReconciler,
+    snapshots: super::snapshot::SnapshotTracker,
     stopped: bool,
     #[cfg(feature = "planted-bugs")]
-    pub(super) mutation: Option<super::Mutation>,
+    pub(super) mutation: Option<super::PlantedBug>,
     #[cfg(feature = "planted-bugs")]
     pub(super) answered: u64,
 }
 
-/// A read for lagging followers that is under way.
+/// A log read in progress for followers that lag behind the entry cache.
 #[derive(Debug)]
 pub(super) struct PendingFetch {
     pub(super) low: u64,
@@ -178,7 +182,7 @@ impl Group {
                     group,
                     last,
                     what,
-                    known,
+                    known_index: known,
                 });
             }
         }
@@ -207,15 +211,15 @@ impl Group {
         };
         Ok(Group {
             config,
-            raw,
+            raw_node: raw,
             actions: Vec::new(),
-            waiters: BTreeMap::new(),
+            pending_proposals: BTreeMap::new(),
             unpersisted: VecDeque::new(),
             unsynced_vote: 0,
             held_messages: Vec::new(),
             deferred_commit: None,
             role_state: standing,
-            noop: None,
+            noop_index: None,
             ticks: 0,
             dispatched_index: applied,
             unapplied: VecDeque::new(),
@@ -224,13 +228,13 @@ impl Group {
             last_leader_contact: None,
             needs_snapshot: BTreeSet::new(),
             truncation_floor: 0,
-            full: BTreeSet::new(),
+            disk_full_peers: BTreeSet::new(),
             last_progress: BTreeMap::new(),
             fetches: BTreeMap::new(),
             next_fetch: 0,
             members,
-            steps: super::steps::MembershipReconciler::default(),
-            snapshots: super::snapshot::Snapshots::default(),
+            reconciler: super::reconcile::MembershipReconciler::default(),
+            snapshots: super::snapshot::SnapshotTracker::default(),
             stopped: false,
             #[cfg(feature = "planted-bugs")]
             mutation: None,
@@ -248,19 +252,19 @@ impl Group {
             Input::Tick => self.tick(),
             Input::Step(message) => self.step(message),
             Input::Propose(proposals) => self.propose(proposals),
-            Input::Persisted { number, locations } => self.persisted(number, &locations),
-            Input::Applied { index } => self.applied(index),
-            Input::Fetched { id, entries } => self.fetched(id, entries),
+            Input::Persisted { number, locations } => self.on_persisted(number, &locations),
+            Input::Applied { index } => self.on_applied(index),
+            Input::Fetched { id, entries } => self.on_fetched(id, entries),
             Input::Relocated(moves) => {
                 for (index, old, new) in moves {
-                    self.raw.mut_store().relocated(index, old, new);
+                    self.raw_node.mut_store().relocated(index, old, new);
                 }
             }
             Input::TransferLeader { to } => self.transfer_leader(to),
-            Input::Plan(plan) => self.plan(plan),
-            Input::PeerFull { peer, full } => self.peer_full(peer, full),
+            Input::Plan(plan) => self.set_plan(plan),
+            Input::PeerFull { peer, full } => self.set_peer_disk_full(peer, full),
             Input::Truncate { upto, over_budget } => self.truncate(upto, over_budget),
-            Input::Snapshot(input) => self.snapshot(input),
+            Input::Snapshot(input) => self.handle_snapshot_input(input),
             Input::Stop => self.stop(),
         }
     }
@@ -271,26 +275,26 @@ impl Group {
         std::mem::take(&mut self.actions)
     }
 
-    /// Context and data of an entry of the log, while they are in RAM.
+    /// Returns a log entry's context and data if they are cached in memory.
     pub fn cached(&self, index: u64) -> Option<(Bytes, Bytes)> {
-        self.raw.store().cached(index)
+        self.raw_node.store().cached(index)
     }
 
     /// Returns an entry's location in the log, once it is durable.
     pub fn location(&self, index: u64) -> Option<Location> {
-        self.raw.store().location(index)
+        self.raw_node.store().location(index)
     }
 
     /// Returns an entry's location only if it is committed, and therefore identical on every
     /// replica.
     pub fn committed_location(&self, index: u64) -> Option<Location> {
-        let committed = self.raw.raft.raft_log.committed;
+        let committed = self.raw_node.raft.raft_log.committed;
         self.location(index).filter(|_| index <= committed)
     }
 
     /// Returns the index and term of the last truncated entry.
     pub fn truncated(&self) -> (u64, u64) {
-        let log = self.raw.store();
+        let log = self.raw_node.store();
         let index = log.first() - 1;
         (index, log.term_of(index).unwrap_or(0))
     }
@@ -300,7 +304,8 @@ impl Group {
         self.config.peer_id
     }
 
-    /// See [`GroupConfig::log_group`].
+    /// Returns the ID under which this replica's entries are stored in the log. See
+    /// [`GroupConfig::log_group`].
     pub fn log_group(&self) -> u32 {
         self.config.log_group
     }
@@ -322,7 +327,7 @@ impl Group {
 
     /// Raft term.
     pub fn term(&self) -> u64 {
-        self.raw.raft.term
+        self.raw_node.raft.term
     }
 
     /// Returns whether this replica leads, or heard from a leader within two election timeouts.
@@ -336,7 +341,7 @@ impl Group {
     }
 
     fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.raw_node.raft.state == StateRole::Leader
     }
 
     fn step(&mut self, mut message: Message) {
@@ -351,36 +356,47 @@ impl Group {
             MsgHup | MsgBeat | MsgPropose | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum
             | MsgTransferLeader | MsgReadIndex | MsgReadIndexResp | MsgSnapshot => return,
             MsgAppend if self.unapplied_bytes > self.config.limits.unapplied_bytes => return,
-            // Raft sends it again.
-            MsgAppend if !message.entries.is_empty() && self.raw.store().is_exhausted() => return,
+            // Drop the append while the entry cache is exhausted. The leader resends it.
+            MsgAppend if !message.entries.is_empty() && self.raw_node.store().is_exhausted() => {
+                return;
+            }
             // Writes are already waiting for disk space, so more appends would only fill memory.
-            MsgAppend if self.disk_stalled() && self.full.contains(&self.config.peer_id) => return,
-            // A replica whose disk does not answer must not lead.
+            MsgAppend
+                if self.disk_stalled() && self.disk_full_peers.contains(&self.config.peer_id) =>
+            {
+                return;
+            }
+            // Ignore a leadership transfer while the disk is stalled or a snapshot is being
+            // installed.
             MsgTimeoutNow if self.disk_stalled() || self.is_installing() => return,
             MsgHeartbeat => {
-                let (known, last) = (message.commit, self.raw.raft.raft_log.last_index());
-                if known > last && message.term >= self.raw.raft.term {
+                let (known, last) = (message.commit, self.raw_node.raft.raft_log.last_index());
+                if known > last && message.term >= self.raw_node.raft.term {
                     let group = self.config.group;
-                    return self.abort(AbortReason::LostEntries { group, last, known });
+                    return self.abort(AbortReason::LostEntries {
+                        group,
+                        last,
+                        known_index: known,
+                    });
                 }
-                self.extract_floor(&mut message);
+                self.extract_truncation_floor(&mut message);
             }
             _ => {}
         }
         self.last_heard.insert(from, self.ticks);
         let leads = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat);
-        if leads && message.term >= self.raw.raft.term {
+        if leads && message.term >= self.raw_node.raft.term {
             self.last_leader_contact = Some(self.ticks);
         }
         // raft-rs rejects stale messages and unknown peers. The sender needs no response.
-        let _ = self.raw.step(message);
+        let _ = self.raw_node.step(message);
         if self.is_leader() {
             self.never_send_below_match(from);
         }
     }
 
-    fn applied(&mut self, index: u64) {
-        if index <= self.raw.raft.raft_log.applied() || index > self.dispatched_index {
+    fn on_applied(&mut self, index: u64) {
+        if index <= self.raw_node.raft.raft_log.applied() || index > self.dispatched_index {
             return;
         }
         while let Some(&(first, bytes)) = self.unapplied.front() {
@@ -394,21 +410,21 @@ impl Group {
             !self.unapplied.is_empty() || self.unapplied_bytes == 0,
             "bytes count as unapplied although every entry is applied"
         );
-        self.raw.advance_apply_to(index);
+        self.raw_node.advance_apply_to(index);
         // Evict early: memory reused soon is still in the CPU cache and is not returned to the OS
         // in between.
-        let peers = self.raw.raft.prs().iter().filter(|_| self.is_leader());
+        let peers = self.raw_node.raft.prs().iter().filter(|_| self.is_leader());
         let used = peers.fold(index, |least, (_, peer)| least.min(peer.matched));
-        self.raw
+        self.raw_node
             .mut_store()
             .evict_to(used.saturating_sub(CACHED_APPLIED_ENTRIES));
     }
 
-    fn fetched(&mut self, id: u64, entries: Vec<(u64, Bytes, Bytes)>) {
+    fn on_fetched(&mut self, id: u64, entries: Vec<(u64, Bytes, Bytes)>) {
         let Some(fetching) = self.fetches.remove(&id) else {
             return;
         };
-        let log = self.raw.mut_store();
+        let log = self.raw_node.mut_store();
         for (index, context, data) in entries {
             // Skip entries that were overwritten during the read.
             let requested = fetching.entries.iter().find(|entry| entry.0 == index);
@@ -418,17 +434,17 @@ impl Group {
         }
         if log.has_fetched() {
             for context in fetching.contexts {
-                self.raw.on_entries_fetched(context);
+                self.raw_node.on_entries_fetched(context);
             }
             // The calls above may have requested more entries.
             self.collect_fetches();
-            self.raw.mut_store().clear_fetched();
+            self.raw_node.mut_store().clear_fetched();
         }
     }
 
     /// Fails all pending proposals and stops the group.
     fn stop(&mut self) {
-        self.fail_waiters();
+        self.fail_pending_proposals();
         self.drop_snapshots(|_| true);
         self.stopped = true;
     }
@@ -443,8 +459,8 @@ impl Group {
         self.actions.push(Action::Abort { reason });
     }
 
-    fn fail_waiters(&mut self) {
-        let waiters = std::mem::take(&mut self.waiters);
+    fn fail_pending_proposals(&mut self) {
+        let waiters = std::mem::take(&mut self.pending_proposals);
         self.actions
             .extend(waiters.into_values().map(|waiter| Action::Unknown {
                 ticket: waiter.ticket,
@@ -457,9 +473,10 @@ impl Group {
     fn propose(&mut self, proposals: Vec<Proposal>) {
         // A follower would forward proposals to the leader, and a leader that is leaving would drop
         // them.
-        let leaving = self.raw.raft.lead_transferee;
+        let leaving = self.raw_node.raft.lead_transferee;
         if !self.is_leader() || leaving.is_some() {
-            let leader = leaving.or(Some(self.raw.raft.leader_id).filter(|&leader| leader != 0));
+            let leader =
+                leaving.or(Some(self.raw_node.raft.leader_id).filter(|&leader| leader != 0));
             return self.refuse(proposals, ProposalRejection::NotLeader { leader });
         }
         if self.unapplied_bytes > self.config.limits.unapplied_bytes {
@@ -499,12 +516,12 @@ impl Group {
             ..Entry::default()
         };
         message.set_entries(batch.iter().map(entry).collect::<Vec<_>>().into());
-        let before = self.raw.raft.raft_log.last_index();
-        let outcome = self.raw.step(message);
-        let after = self.raw.raft.raft_log.last_index();
+        let before = self.raw_node.raft.raft_log.last_index();
+        let outcome = self.raw_node.step(message);
+        let after = self.raw_node.raft.raft_log.last_index();
         match outcome {
             Ok(()) if after == before + batch.len() as u64 => {
-                let term = self.raw.raft.term;
+                let term = self.raw_node.raft.term;
                 for (
                     index,
                     Proposal {
@@ -515,9 +532,9 @@ impl Group {
                     },
                 ) in (before + 1..).zip(batch)
                 {
-                    self.waiters.insert(
+                    self.pending_proposals.insert(
                         index,
-                        Waiter {
+                        PendingProposal {
                             term,
                             ticket,
                             ack,
@@ -545,34 +562,34 @@ impl Group {
 
     /// Responds to committed proposals. The commit index may be ahead of the local disk, since only
     /// a majority is needed.
-    fn answer_waiters(&mut self) {
-        if self.planted(Mutation::Fifo) {
+    fn resolve_pending_proposals(&mut self) {
+        if self.planted(PlantedBug::Fifo) {
             return self.answer_in_order();
         }
-        let log = &self.raw.raft.raft_log;
-        let reached = if self.planted(Mutation::AckProposed) {
+        let log = &self.raw_node.raft.raft_log;
+        let reached = if self.planted(PlantedBug::AckProposed) {
             log.last_index()
-        } else if self.planted(Mutation::AckLocal) {
+        } else if self.planted(PlantedBug::AckLocal) {
             log.persisted
         } else {
             log.committed
         };
-        while let Some(first) = self.waiters.first_entry() {
+        while let Some(first) = self.pending_proposals.first_entry() {
             if *first.key() > reached {
                 break;
             }
             let (index, waiter) = first.remove_entry();
             // Check the term too: a later leader may have overwritten this index.
             let ours = self
-                .raw
+                .raw_node
                 .raft
                 .raft_log
                 .term(index)
                 .is_ok_and(|term| term == waiter.term)
-                || self.planted(Mutation::NoTermCheck);
-            let Waiter { ticket, ack, .. } = waiter;
+                || self.planted(PlantedBug::NoTermCheck);
+            let PendingProposal { ticket, ack, .. } = waiter;
             self.actions.push(if ours {
-                Action::Committed { ticket, index, ack }
+                Action::CommittedEntry { ticket, index, ack }
             } else {
                 Action::Unknown { ticket }
             });
@@ -591,9 +608,9 @@ impl Group {
 /// 5. A proposal's commit is reported before its entry is dispatched to the state machine.
 impl Group {
     fn process_readies(&mut self) {
-        // A commit index can move without a Ready (a write that became durable): answers do not
-        // wait for one.
-        while !self.stopped && self.raw.has_ready() {
+        // A write that became durable can advance the commit index without producing a `Ready`, so
+        // proposals are also resolved after the loop.
+        while !self.stopped && self.raw_node.has_ready() {
             self.process_ready();
         }
         if !self.stopped {
@@ -603,9 +620,10 @@ impl Group {
         }
     }
 
-    /// Between `ready()` and `advance_append_async` nothing else may touch Raft.
+    /// Processes one raft-rs `Ready`. Raft state must not be modified between `ready()` and
+    /// `advance_append_async`.
     fn process_ready(&mut self) {
-        let mut ready = self.raw.ready();
+        let mut ready = self.raw_node.ready();
         let number = ready.number();
         let must_sync = ready.must_sync();
         let hard_state = ready.hs().cloned();
@@ -615,7 +633,7 @@ impl Group {
         let committed = ready.take_committed_entries();
         let snapshot = Some(ready.snapshot().clone()).filter(|s| !s.is_empty());
 
-        let log = self.raw.mut_store();
+        let log = self.raw_node.mut_store();
         if let Some(new) = &hard_state {
             if term_or_vote_changed(log.hard_state(), new) {
                 self.unsynced_vote = number;
@@ -627,7 +645,7 @@ impl Group {
             self.dispatched_index = snapshot.get_metadata().index;
         }
         log.truncate_and_append(number, &entries);
-        self.raw.advance_append_async(ready);
+        self.raw_node.advance_append_async(ready);
         if snapshot.is_some() {
             self.sync_peer_tracking();
         }
@@ -646,7 +664,7 @@ impl Group {
     /// Sends a leader's messages without waiting for fsync, unless its term or vote is not yet
     /// durable.
     fn send_early(&mut self, messages: Vec<Message>) {
-        if self.unsynced_vote > 0 && !self.planted(Mutation::NoGate) {
+        if self.unsynced_vote > 0 && !self.planted(PlantedBug::NoGate) {
             self.held_messages.extend(messages);
         } else {
             self.send(messages);
@@ -674,19 +692,19 @@ impl Group {
         snapshot: Option<Snapshot>,
     ) {
         let late_commit = self.deferred_commit.take();
-        let early = self.planted(Mutation::FollowerEarly)
-            || (self.planted(Mutation::TermVoteNotWaited) && entries.is_empty());
+        let early = self.planted(PlantedBug::FollowerEarly)
+            || (self.planted(PlantedBug::TermVoteNotWaited) && entries.is_empty());
         let messages = if early {
             self.send(messages);
             Vec::new()
         } else {
             messages
         };
-        self.unpersisted.push_back(Unpersisted {
+        self.unpersisted.push_back(UnpersistedReady {
             number,
-            last: number,
+            last_ready_number: number,
             messages,
-            since: self.ticks,
+            submitted_at_tick: self.ticks,
         });
         let task = WriteTask {
             group: self.config.log_group,
@@ -706,7 +724,7 @@ impl Group {
     /// follower inspects the entry. Membership changes are urgent, because replacing a replica
     /// relieves a full disk.
     fn is_urgent(&self, entry: &Entry) -> bool {
-        match self.waiters.get(&entry.index) {
+        match self.pending_proposals.get(&entry.index) {
             Some(waiter) => waiter.urgent,
             None => {
                 entry.data.is_empty()
@@ -727,14 +745,14 @@ impl Group {
         if let Some(hard_state) = hard_state {
             self.deferred_commit = Some(hard_state_to_log(&hard_state));
         }
-        let overtake = self.planted(Mutation::EmptyEarly);
+        let overtake = self.planted(PlantedBug::EmptyEarly);
         match self.unpersisted.back_mut() {
             None => {
                 self.send(messages);
-                self.raw.on_persist_ready(number);
+                self.raw_node.on_persist_ready(number);
             }
             Some(before) => {
-                before.last = number;
+                before.last_ready_number = number;
                 if overtake {
                     self.send(messages);
                 } else {
@@ -744,19 +762,19 @@ impl Group {
         }
     }
 
-    fn persisted(&mut self, number: u64, locations: &[(u64, Location)]) {
-        self.raw.mut_store().set_locations(number, locations);
+    fn on_persisted(&mut self, number: u64, locations: &[(u64, Location)]) {
+        self.raw_node.mut_store().set_locations(number, locations);
         let mut reached = 0;
         let mut messages = Vec::new();
         while let Some(first) = self
             .unpersisted
             .pop_front_if(|first| first.number <= number)
         {
-            reached = first.last;
+            reached = first.last_ready_number;
             messages.extend(first.messages);
         }
         if reached > 0 {
-            self.raw.on_persist_ready(reached);
+            self.raw_node.on_persist_ready(reached);
         }
         if self.unsynced_vote > 0 && self.unsynced_vote <= number {
             self.unsynced_vote = 0;
@@ -767,12 +785,12 @@ impl Group {
     }
 
     fn send(&mut self, mut messages: Vec<Message>) {
-        self.hold_snapshots(&mut messages);
+        self.divert_snapshot_messages(&mut messages);
         if messages.is_empty() {
             return;
         }
         for message in &mut messages {
-            self.attach_floor(message);
+            self.attach_truncation_floor(message);
         }
         match self.actions.last_mut() {
             Some(Action::Send(before)) => before.extend(messages),
@@ -782,8 +800,8 @@ impl Group {
 
     /// Responds to committed proposals and reports any change of role, term or leader.
     fn update_role_state(&mut self) {
-        self.answer_waiters();
-        let raft = &self.raw.raft;
+        self.resolve_pending_proposals();
+        let raft = &self.raw_node.raft;
         let now = RoleState {
             role: match raft.state {
                 StateRole::Leader => Role::Leader,
@@ -810,35 +828,37 @@ impl Group {
             role,
             term,
             leader,
-            noop: self.noop,
+            noop: self.noop_index,
         });
     }
 
     fn step_down(&mut self) {
-        self.noop = None;
+        self.noop_index = None;
         self.drop_snapshots(|_| true);
-        self.raw.mut_store().pin_from(u64::MAX);
-        if !self.planted(Mutation::NoTermCheck) && !self.planted(Mutation::Fifo) {
-            self.fail_waiters();
+        self.raw_node.mut_store().pin_from(u64::MAX);
+        if !self.planted(PlantedBug::NoTermCheck) && !self.planted(PlantedBug::Fifo) {
+            self.fail_pending_proposals();
         }
     }
 
     fn on_become_leader(&mut self) {
         // Proposals from the same batch of inputs may already follow the no-op entry.
-        let term = self.raw.raft.term;
-        let last = self.raw.raft.raft_log.last_index();
+        let term = self.raw_node.raft.term;
+        let last = self.raw_node.raft.raft_log.last_index();
         let own = |index: &u64| {
-            self.raw
+            self.raw_node
                 .raft
                 .raft_log
                 .term(*index)
                 .is_ok_and(|of| of == term)
         };
-        self.noop = (self.dispatched_index + 1..=last)
+        self.noop_index = (self.dispatched_index + 1..=last)
             .rev()
             .take_while(own)
             .last();
-        self.raw.mut_store().pin_from(self.dispatched_index + 1);
+        self.raw_node
+            .mut_store()
+            .pin_from(self.dispatched_index + 1);
         self.init_leader_state();
     }
 
@@ -850,7 +870,7 @@ impl Group {
             entries[0].index
         );
         debug_assert!(
-            last.index <= self.raw.raft.raft_log.committed,
+            last.index <= self.raw_node.raft.raft_log.committed,
             "entry {} is dispatched before it is committed",
             last.index
         );
@@ -861,22 +881,24 @@ impl Group {
                 let (group, index) = (self.config.group, entry.index);
                 return self.abort(AbortReason::BadConfChange { group, index });
             }
-            committed.push(self.committed(entry));
+            committed.push(self.decode_committed_entry(entry));
         }
         if self.is_leader() {
-            self.raw.mut_store().pin_from(self.dispatched_index + 1);
+            self.raw_node
+                .mut_store()
+                .pin_from(self.dispatched_index + 1);
         }
         self.actions.push(Action::Apply(committed));
     }
 
-    fn committed(&mut self, entry: Entry) -> Committed {
-        let log = self.raw.store();
-        let slot = log.slot(entry.index);
+    fn decode_committed_entry(&mut self, entry: Entry) -> CommittedEntry {
+        let log = self.raw_node.store();
+        let slot = log.entry_meta(entry.index);
         let bytes = slot.map_or(0, |slot| slot.bytes());
         let payload = log.cached(entry.index);
         let (context, data) =
             payload.map_or((None, None), |(context, data)| (Some(context), Some(data)));
-        let committed = Committed {
+        let committed = CommittedEntry {
             index: entry.index,
             term: entry.term,
             kind: slot.map_or(EntryKind::Normal, |slot| slot.kind),
@@ -895,13 +917,13 @@ impl Group {
     fn change_members(&mut self, entry: &Entry) -> bool {
         let outcome = match entry.get_entry_type() {
             EntryType::EntryConfChange => ConfChange::parse_from_bytes(&entry.data)
-                .map(|change| self.raw.apply_conf_change(&change)),
+                .map(|change| self.raw_node.apply_conf_change(&change)),
             _ => ConfChangeV2::parse_from_bytes(&entry.data)
-                .map(|change| self.raw.apply_conf_change(&change)),
+                .map(|change| self.raw_node.apply_conf_change(&change)),
         };
         let Ok(Ok(state)) = outcome else { return false };
         self.members = Membership::from(&state);
-        self.raw.mut_store().set_conf_state(state);
+        self.raw_node.mut_store().set_conf_state(state);
         self.sync_peer_tracking();
         let members = self.members.clone();
         self.actions.push(Action::ConfChanged {
@@ -916,20 +938,32 @@ impl Group {
 impl Group {
     /// Resets peer tracking for a new leader, counting each peer's silence from now.
     fn init_leader_state(&mut self) {
-        let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        let peers: Vec<u64> = self
+            .raw_node
+            .raft
+            .prs()
+            .iter()
+            .map(|(&peer, _)| peer)
+            .collect();
         for peer in peers {
             self.last_heard.insert(peer, self.ticks);
         }
         self.needs_snapshot.clear();
         self.last_progress.clear();
         self.reset_reconciler();
-        self.pace_full_peers();
+        self.pause_replication_to_full_peers();
     }
 
     /// Updates peer tracking after a membership change: starts tracking new members and forgets
     /// removed ones.
     fn sync_peer_tracking(&mut self) {
-        let peers: BTreeSet<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        let peers: BTreeSet<u64> = self
+            .raw_node
+            .raft
+            .prs()
+            .iter()
+            .map(|(&peer, _)| peer)
+            .collect();
         for peer in &peers {
             self.last_heard.entry(*peer).or_insert(self.ticks);
         }
@@ -937,25 +971,25 @@ impl Group {
         self.needs_snapshot.retain(|peer| peers.contains(peer));
         self.last_progress.retain(|peer, _| peers.contains(peer));
         self.drop_snapshots(|peer| !peers.contains(&peer));
-        self.pace_full_peers();
+        self.pause_replication_to_full_peers();
     }
 
     /// Keeps `next_idx` above the matched index. raft-rs 0.7 moves it back on a late rejection of
     /// an append that was since resent and accepted. If the log is truncated there, the follower
     /// would wait for a snapshot forever.
     fn never_send_below_match(&mut self, peer: u64) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer)
+        if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(peer)
             && progress.next_idx <= progress.matched
         {
             progress.next_idx = progress.matched + 1;
         }
     }
 
-    fn peer_full(&mut self, peer: u64, full: bool) {
+    fn set_peer_disk_full(&mut self, peer: u64, full: bool) {
         let changed = if full {
-            self.full.insert(peer)
+            self.disk_full_peers.insert(peer)
         } else {
-            self.full.remove(&peer)
+            self.disk_full_peers.remove(&peer)
         };
         if !changed {
             return;
@@ -963,32 +997,40 @@ impl Group {
         if peer == self.config.peer_id && !full {
             // Time spent waiting for space does not count as a disk stall.
             for waits in &mut self.unpersisted {
-                waits.since = self.ticks;
+                waits.submitted_at_tick = self.ticks;
             }
         }
-        self.pace_full_peers();
+        self.pause_replication_to_full_peers();
     }
 
     /// Returns whether no majority of voters has disk space. The state thread then rejects new
     /// mail, and remaining proposals free space.
     pub(super) fn majority_full(&self) -> bool {
         let voters = &self.members.voters;
-        let full = voters.iter().filter(|peer| self.full.contains(peer));
+        let full = voters
+            .iter()
+            .filter(|peer| self.disk_full_peers.contains(peer));
         crate::majority_full(voters.len(), full.count())
     }
 
     /// Pauses replication to full followers while the others form a majority. Otherwise they must
     /// receive everything, or no settle could commit and no disk would regain space.
-    fn pace_full_peers(&mut self) {
+    fn pause_replication_to_full_peers(&mut self) {
         let spare = !self.majority_full();
-        let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        let peers: Vec<u64> = self
+            .raw_node
+            .raft
+            .prs()
+            .iter()
+            .map(|(&peer, _)| peer)
+            .collect();
         for peer in peers {
-            let inflight = match spare && self.full.contains(&peer) {
+            let inflight = match spare && self.disk_full_peers.contains(&peer) {
                 true => 0,
                 false => self.config.limits.inflight_messages,
             };
             if peer != self.config.peer_id {
-                self.raw.raft.adjust_max_inflight_msgs(peer, inflight);
+                self.raw_node.raft.adjust_max_inflight_msgs(peer, inflight);
             }
         }
     }
@@ -1000,18 +1042,18 @@ impl Group {
         let voter = |peer: &u64| self.members.voters.contains(peer);
         let to = to.or_else(|| self.furthest_follower());
         if let Some(to) = to.filter(|to| *to != self.config.peer_id && voter(to)) {
-            self.raw.transfer_leader(to);
+            self.raw_node.transfer_leader(to);
         }
     }
 
     /// Returns the responsive voter with the longest log.
     fn furthest_follower(&self) -> Option<u64> {
-        let peers = self.raw.raft.prs().iter();
+        let peers = self.raw_node.raft.prs().iter();
         let others = peers.filter(|&(&peer, progress)| {
             peer != self.config.peer_id
                 && (progress.recent_active || self.is_alive(peer))
                 && self.members.voters.contains(&peer)
-                && !self.full.contains(&peer)
+                && !self.disk_full_peers.contains(&peer)
         });
         // raft-rs clears `recent_active` on each quorum check. Until new responses arrive, prefer
         // the most recently heard peer.
@@ -1029,20 +1071,20 @@ impl Group {
     pub(super) fn truncate(&mut self, upto: u64, over_budget: bool) {
         self.snapshots.over_budget = over_budget;
         if self.is_leader() {
-            self.raise_floor(over_budget);
+            self.advance_truncation_floor(over_budget);
         }
         // Keep the entries after any in-flight snapshot. It reflects this replica's durable state,
         // which may be behind all other replicas.
-        let held = match self.planted(Mutation::TruncatesPast) {
+        let held = match self.planted(PlantedBug::TruncatesPast) {
             true => u64::MAX,
             false => self.snapshots.min_outgoing_index(),
         };
-        let applied = self.raw.raft.raft_log.applied();
+        let applied = self.raw_node.raft.raft_log.applied();
         let upto = upto.min(applied).min(self.truncation_floor).min(held);
-        if upto >= self.raw.store().first() {
-            self.raw.mut_store().truncate_to(upto);
+        if upto >= self.raw_node.store().first() {
+            self.raw_node.mut_store().truncate_to(upto);
             self.actions.push(Action::Truncated {
-                first: self.raw.store().first(),
+                first: self.raw_node.store().first(),
             });
         }
     }
@@ -1051,12 +1093,12 @@ impl Group {
     /// a snapshot. When over the disk budget, a replica that is long unresponsive or stuck on a
     /// full disk is skipped. It later gets a snapshot, and truncation waits while that is in
     /// flight.
-    fn raise_floor(&mut self, over_budget: bool) {
+    fn advance_truncation_floor(&mut self, over_budget: bool) {
         let silent = self.config.limits.silent_ticks;
-        let first = self.raw.store().first();
+        let first = self.raw_node.store().first();
         let mut floor = u64::MAX;
         let progress: Vec<(u64, u64)> = self
-            .raw
+            .raw_node
             .raft
             .prs()
             .iter()
@@ -1080,9 +1122,11 @@ impl Group {
             } else if matched + 1 >= first && quiet < silent && !stuck {
                 self.needs_snapshot.remove(&peer);
             }
-            if let Some(index) = self.snapshot_at(peer, matched, over_budget && quiet >= silent) {
+            if let Some(index) =
+                self.snapshot_truncation_limit(peer, matched, over_budget && quiet >= silent)
+            {
                 floor = floor.min(index);
-            } else if !self.needs_snapshot.contains(&peer) && !self.snapshots.wanted(peer) {
+            } else if !self.needs_snapshot.contains(&peer) && !self.snapshots.is_requested(peer) {
                 // Peers that need a snapshot anyway do not hold back truncation.
                 floor = floor.min(matched);
             }
@@ -1104,8 +1148,9 @@ impl Group {
             *advanced = (matched, self.ticks);
         }
         let stalled = self.ticks - advanced.1 >= self.config.limits.stuck_ticks;
-        let full = self.full.contains(&peer) && self.full.contains(&self.config.peer_id);
-        let raft = &self.raw.raft;
+        let full = self.disk_full_peers.contains(&peer)
+            && self.disk_full_peers.contains(&self.config.peer_id);
+        let raft = &self.raw_node.raft;
         let committed = raft.raft_log.committed;
         let complete = self.members.voters.iter().filter(|&&voter| {
             voter == self.config.peer_id
@@ -1118,17 +1163,18 @@ impl Group {
         stalled && full && matched < committed && complete.count() > self.members.voters.len() / 2
     }
 
-    /// Adds the truncation floor to a heartbeat, since followers cannot see each other's progress.
-    /// It uses the context field, which Raft needs only for the unused ReadIndex.
-    fn attach_floor(&self, message: &mut Message) {
+    /// Adds the truncation floor (the highest index that may be truncated) to a heartbeat, because
+    /// followers cannot see each other's progress. Uses the context field, which Raft needs only
+    /// for the unused ReadIndex.
+    fn attach_truncation_floor(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && self.truncation_floor > 0 {
             message.context = self.truncation_floor.to_be_bytes().to_vec().into();
         }
     }
 
-    fn extract_floor(&mut self, message: &mut Message) {
+    fn extract_truncation_floor(&mut self, message: &mut Message) {
         let context = std::mem::take(&mut message.context);
-        if message.term >= self.raw.raft.term
+        if message.term >= self.raw_node.raft.term
             && let Ok(floor) = <[u8; 8]>::try_from(&context[..])
         {
             self.truncation_floor = self.truncation_floor.max(u64::from_be_bytes(floor));
@@ -1137,7 +1183,7 @@ impl Group {
 
     /// Turns raft-rs cache misses into fetch actions for the driver.
     fn collect_fetches(&mut self) {
-        for wanted in self.raw.mut_store().take_fetch_requests() {
+        for wanted in self.raw_node.mut_store().take_fetch_requests() {
             let under_way = self.fetches.len();
             let same = self
                 .fetches
@@ -1161,13 +1207,13 @@ impl Group {
             max_bytes,
             context,
         } = wanted;
-        let log = self.raw.store();
+        let log = self.raw_node.store();
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in low..high {
             // An entry without a location is not yet durable, so raft-rs reads it from the cache.
             let Some((slot, location)) = log
-                .slot(index)
+                .entry_meta(index)
                 .and_then(|slot| Some((slot, slot.location?)))
             else {
                 break;
@@ -1206,7 +1252,7 @@ impl Group {
     /// Returns the status for the admin API. Copies less than the raft-rs status, so it is cheap
     /// for any number of groups.
     pub fn status(&self) -> GroupStatus {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         let mut peers: Vec<PeerStatus> = Vec::new();
         if self.is_leader() {
@@ -1225,9 +1271,10 @@ impl Group {
                 },
                 learner: self.members.learners.contains(&peer),
                 silent_ticks: self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0),
-                needs_snapshot: self.needs_snapshot.contains(&peer) || self.snapshots.wanted(peer),
+                needs_snapshot: self.needs_snapshot.contains(&peer)
+                    || self.snapshots.is_requested(peer),
                 snapshot: self.snapshots.outgoing_id(peer),
-                full: self.full.contains(&peer),
+                full: self.disk_full_peers.contains(&peer),
             }));
             peers.sort_by_key(|peer| peer.peer);
         }
@@ -1237,7 +1284,7 @@ impl Group {
             role: self.role_state.role,
             term: raft.term,
             leader: self.role_state.leader,
-            first: self.raw.store().first(),
+            first: self.raw_node.store().first(),
             last: log.last_index(),
             persisted: log.persisted,
             committed: log.committed,
@@ -1255,12 +1302,13 @@ impl Group {
 impl Group {
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
-        // Another group may need the room that this one does not use any more.
-        self.raw.mut_store().evict();
-        self.expire_offers();
-        self.refill_credit();
+        // Evict cached entries on every tick, because another group may need the shared cache
+        // space.
+        self.raw_node.mut_store().evict();
+        self.expire_snapshot_offers();
+        self.refill_append_allowance();
         let age = self.oldest_write_age();
-        let full = self.full.contains(&self.config.peer_id);
+        let full = self.disk_full_peers.contains(&self.config.peer_id);
         // Writes to a full disk stay pending until there is space, which does not mean it is hung.
         if age >= self.config.limits.hung_disk_ticks
             && !full
@@ -1279,7 +1327,7 @@ impl Group {
                 // its disk allows.
                 return;
             }
-            if self.raw.raft.lead_transferee.is_none() {
+            if self.raw_node.raft.lead_transferee.is_none() {
                 self.transfer_leader(None);
             }
         }
@@ -1290,18 +1338,19 @@ impl Group {
         let spared = full && self.is_leader() && !self.majority_full();
         if spared
             && self.ticks.is_multiple_of(FULL_DISK_TRANSFER_TICKS)
-            && self.raw.raft.lead_transferee.is_none()
+            && self.raw_node.raft.lead_transferee.is_none()
         {
             // A leader must write all mail, whereas replication to a full follower is paused.
             self.transfer_leader(None);
         }
-        self.raw.tick();
+        self.raw_node.tick();
         self.reconcile_membership();
     }
 
-    /// Whether so many ticks without a message could start an election.
+    /// Returns whether this replica could start an election within `ticks` ticks if no message
+    /// arrives.
     pub fn may_campaign_within(&self, ticks: usize) -> bool {
-        let silent = self.raw.raft.election_elapsed;
+        let silent = self.raw_node.raft.election_elapsed;
         !self.is_leader() && silent + ticks >= self.config.election_ticks.start
     }
 
@@ -1309,13 +1358,13 @@ impl Group {
     fn oldest_write_age(&self) -> u64 {
         // Writes held for a snapshot installation are not waiting for the disk.
         let submitted = self.unpersisted.front().filter(|_| !self.is_installing());
-        submitted.map_or(0, |oldest| self.ticks - oldest.since)
+        submitted.map_or(0, |oldest| self.ticks - oldest.submitted_at_tick)
     }
 
     /// Returns whether a write has been pending for two election timeouts.
     fn disk_stalled(&self) -> bool {
         let election = self.config.election_ticks.start as u64;
-        self.oldest_write_age() >= LATE_ELECTION_TIMEOUTS * election
+        self.oldest_write_age() >= DISK_STALL_ELECTION_TIMEOUTS * election
     }
 }
 
@@ -1325,68 +1374,72 @@ impl Group {
         self.snapshots.installing.is_some()
     }
 
-    pub(super) fn snapshot(&mut self, input: SnapshotInput) {
+    pub(super) fn handle_snapshot_input(&mut self, input: SnapshotInput) {
         match input {
-            SnapshotInput::Made { to, made } => self.made(to, made),
-            SnapshotInput::Progress { octets } => {
-                // Allow appends at half the snapshot's rate, so the follower eventually catches up.
-                self.snapshots.credit = (self.snapshots.credit + octets / 2).min(CREDIT_MAX);
+            SnapshotInput::Made { to, snapshot: made } => self.on_snapshot_created(to, made),
+            SnapshotInput::Progress { bytes: octets } => {
+                // Allow new appends at half the snapshot's transfer rate, so that the follower
+                // eventually catches up.
+                self.snapshots.append_allowance =
+                    (self.snapshots.append_allowance + octets / 2).min(APPEND_ALLOWANCE_BYTES_MAX);
                 let sending = self.snapshots.sending.values_mut();
                 sending
                     .filter(|sending| !sending.staged)
                     .for_each(|sending| sending.bytes_sent += octets);
             }
-            SnapshotInput::Sent { to, id, staged } => self.sent(to, id, staged),
-            SnapshotInput::Staged(message) => self.staged(message),
-            SnapshotInput::Installed { index } => self.installed(index),
+            SnapshotInput::Sent { to, id, staged } => self.on_snapshot_sent(to, id, staged),
+            SnapshotInput::Staged(message) => self.on_snapshot_staged(message),
+            SnapshotInput::Installed { index } => self.on_snapshot_installed(index),
         }
     }
 
-    fn act(&mut self, action: SnapshotAction) {
+    fn push_snapshot_action(&mut self, action: SnapshotAction) {
         self.actions.push(Action::Snapshot(action));
     }
 
-    /// Turns raft-rs snapshot requests into actions for the driver.
+    /// Turns raft-rs snapshot requests into actions that ask the caller to create a snapshot.
     fn collect_snapshots(&mut self) {
-        for to in self.raw.mut_store().take_wanted_snapshots() {
+        for to in self.raw_node.mut_store().take_wanted_snapshots() {
             let known = &self.snapshots;
             let waits = known.backoff.get(&to).is_some_and(|w| self.ticks < w.0);
-            let busy = known.making.contains_key(&to)
+            let busy = known.creating.contains_key(&to)
                 || known.offered.contains_key(&to)
                 || known.outgoing_id(to).is_some();
             if waits || busy || !self.is_leader() {
                 continue;
             }
-            self.snapshots.making.insert(to, self.ticks);
-            self.act(SnapshotAction::Make { to });
+            self.snapshots.creating.insert(to, self.ticks);
+            self.push_snapshot_action(SnapshotAction::Make { to });
         }
     }
 
-    fn made(&mut self, to: u64, made: Option<SnapshotMeta>) {
-        let requested = self.snapshots.making.remove(&to).is_some();
+    fn on_snapshot_created(&mut self, to: u64, made: Option<SnapshotMeta>) {
+        let requested = self.snapshots.creating.remove(&to).is_some();
         let Some(made) = made else {
             self.snapshots
                 .backoff
                 .entry(to)
-                .or_insert((self.ticks + RETRY_TICKS, 0));
+                .or_insert((self.ticks + SNAPSHOT_RETRY_TICKS, 0));
             return;
         };
-        let fits = made.index > 0 && made.index + 1 >= self.raw.store().first();
+        let fits = made.index > 0 && made.index + 1 >= self.raw_node.store().first();
         if !requested || !fits || !self.is_leader() {
-            return self.act(SnapshotAction::Drop { id: made.id });
+            return self.push_snapshot_action(SnapshotAction::Drop { id: made.id });
         }
         // Raft picks up the snapshot on the next heartbeat response.
         let manifest = wire::manifest(&made);
-        self.raw.mut_store().offer(to, wire::to_raft(&manifest));
+        self.raw_node
+            .mut_store()
+            .offer_snapshot(to, wire::to_raft(&manifest));
         self.snapshots.offered.insert(to, (made, self.ticks));
     }
 
     /// Removes snapshot messages from `messages`, to be sent out of band.
-    fn hold_snapshots(&mut self, messages: &mut Vec<Message>) {
+    fn divert_snapshot_messages(&mut self, messages: &mut Vec<Message>) {
         let held = messages.extract_if(.., |m| m.get_msg_type() == MessageType::MsgSnapshot);
         for message in held.collect::<Vec<_>>() {
             let to = message.to;
-            self.raw.mut_store().withdraw(to);
+            self.raw_node.mut_store().withdraw_snapshot(to);
             let Some((made, _)) = self.snapshots.offered.remove(&to) else {
                 continue;
             };
@@ -1396,16 +1449,16 @@ impl Group {
                 index,
                 staged: false,
                 since: self.ticks,
-                begun: self.ticks,
+                started_at_tick: self.ticks,
                 bytes_sent: 0,
             };
             self.snapshots.sending.insert(to, sending);
             let message = Box::new(message);
-            self.act(SnapshotAction::Send { to, id, message });
+            self.push_snapshot_action(SnapshotAction::Send { to, id, message });
         }
     }
 
-    fn sent(&mut self, to: u64, id: u64, staged: bool) {
+    fn on_snapshot_sent(&mut self, to: u64, id: u64, staged: bool) {
         let now = self.ticks;
         let Some(sending) = self.snapshots.sending.get_mut(&to).filter(|s| s.id == id) else {
             return;
@@ -1413,23 +1466,28 @@ impl Group {
         if staged {
             (sending.staged, sending.since) = (true, now);
             self.snapshots.backoff.remove(&to);
-            self.raw.report_snapshot(to, SnapshotStatus::Finish);
+            self.raw_node.report_snapshot(to, SnapshotStatus::Finish);
             return;
         }
         self.snapshots.sending.remove(&to);
         let failures = self.snapshots.backoff.get(&to).map_or(0, |w| w.1);
-        let pause = (RETRY_TICKS << failures.min(8)).min(RETRY_TICKS_MAX);
+        let pause = (SNAPSHOT_RETRY_TICKS << failures.min(8)).min(SNAPSHOT_RETRY_TICKS_MAX);
         self.snapshots
             .backoff
             .insert(to, (now + pause, failures + 1));
-        self.raw.report_snapshot(to, SnapshotStatus::Failure);
+        self.raw_node.report_snapshot(to, SnapshotStatus::Failure);
     }
 
     /// Returns the index up to which the log may be truncated while this peer has a snapshot in
     /// flight. A peer that staged the snapshot and then went silent is ignored when space is
     /// needed.
-    fn snapshot_at(&mut self, peer: u64, matched: u64, given_up: bool) -> Option<u64> {
-        if matched + 1 >= self.raw.store().first() {
+    fn snapshot_truncation_limit(
+        &mut self,
+        peer: u64,
+        matched: u64,
+        given_up: bool,
+    ) -> Option<u64> {
+        if matched + 1 >= self.raw_node.store().first() {
             // The log still has the entries the peer needs.
             self.snapshots.backoff.remove(&peer);
         }
@@ -1446,9 +1504,10 @@ impl Group {
     }
 
     /// Drops snapshots that Raft did not pick up in time.
-    fn expire_offers(&mut self) {
-        let (now, prs) = (self.ticks, self.raw.raft.prs());
-        // Once Raft is in this state the message is on its way out.
+    fn expire_snapshot_offers(&mut self) {
+        let (now, prs) = (self.ticks, self.raw_node.raft.prs());
+        // If the peer is in the `Snapshot` state, Raft has already taken the snapshot and is about
+        // to send it.
         let taken = |peer: u64| {
             prs.get(peer)
                 .is_some_and(|progress| progress.state == ProgressState::Snapshot)
@@ -1457,16 +1516,18 @@ impl Group {
             .snapshots
             .offered
             .iter()
-            .filter(|&(&peer, (_, since))| now - since >= OFFER_TICKS && !taken(peer))
+            .filter(|&(&peer, (_, since))| {
+                now - since >= SNAPSHOT_OFFER_TIMEOUT_TICKS && !taken(peer)
+            })
             .map(|(&peer, _)| peer)
             .collect();
         self.snapshots
-            .making
-            .retain(|_, since| now - *since < OFFER_TICKS);
+            .creating
+            .retain(|_, since| now - *since < SNAPSHOT_OFFER_TIMEOUT_TICKS);
         for peer in old {
-            self.raw.mut_store().withdraw(peer);
+            self.raw_node.mut_store().withdraw_snapshot(peer);
             if let Some((made, _)) = self.snapshots.offered.remove(&peer) {
-                self.act(SnapshotAction::Drop { id: made.id });
+                self.push_snapshot_action(SnapshotAction::Drop { id: made.id });
             }
         }
     }
@@ -1475,7 +1536,7 @@ impl Group {
     /// left the group.
     fn drop_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
         let known = &mut self.snapshots;
-        known.making.retain(|&peer, _| !matches_peer(peer));
+        known.creating.retain(|&peer, _| !matches_peer(peer));
         known.backoff.retain(|&peer, _| !matches_peer(peer));
         let offered: BTreeMap<_, _> = known
             .offered
@@ -1486,22 +1547,23 @@ impl Group {
             .extract_if(.., |&peer, _| matches_peer(peer))
             .collect();
         for &peer in offered.keys() {
-            self.raw.mut_store().withdraw(peer);
+            self.raw_node.mut_store().withdraw_snapshot(peer);
         }
         let offered = offered.into_values().map(|(made, _)| made.id);
         let sending = sending.into_values().filter(|s| !s.staged).map(|s| s.id);
         for id in offered.chain(sending).collect::<Vec<_>>() {
-            self.act(SnapshotAction::Drop { id });
+            self.push_snapshot_action(SnapshotAction::Drop { id });
         }
     }
 
     /// Refills the append allowance at half the sending rate while a follower installs a snapshot,
     /// since no progress is reported then.
-    fn refill_credit(&mut self) {
+    fn refill_append_allowance(&mut self) {
         let known = &mut self.snapshots;
         let staged = known.sending.values().filter(|sending| sending.staged);
-        if let Some(pace) = staged.map(OutgoingSnapshot::pace).min() {
-            known.credit = (known.credit + pace).min(CREDIT_MAX);
+        if let Some(pace) = staged.map(OutgoingSnapshot::append_bytes_per_tick).min() {
+            known.append_allowance =
+                (known.append_allowance + pace).min(APPEND_ALLOWANCE_BYTES_MAX);
         }
     }
 
@@ -1509,7 +1571,7 @@ impl Group {
     /// outpace a snapshot that blocks truncation, until its receiver has caught up. Settles and
     /// lease grants free space and are always accepted.
     fn throttle_proposals(&mut self, proposals: Vec<Proposal>) -> (Vec<Proposal>, Vec<Proposal>) {
-        let prs = self.raw.raft.prs();
+        let prs = self.raw_node.raft.prs();
         let lacks = |(&peer, sending): (&u64, &OutgoingSnapshot)| {
             let matched = prs.get(peer).map_or(0, |progress| progress.matched);
             !sending.staged || matched < sending.index
@@ -1517,7 +1579,7 @@ impl Group {
         if !self.snapshots.over_budget || !self.snapshots.sending.iter().any(lacks) {
             return (proposals, Vec::new());
         }
-        let credit = &mut self.snapshots.credit;
+        let credit = &mut self.snapshots.append_allowance;
         proposals.into_iter().partition(|proposal| {
             let pays = !proposal.urgent && !proposal.data.is_empty();
             let may = !pays || *credit > 0;
@@ -1529,25 +1591,25 @@ impl Group {
     }
 
     /// Passes a staged snapshot to Raft, discarding it if it is stale or the log has caught up.
-    fn staged(&mut self, message: Message) {
+    fn on_snapshot_staged(&mut self, message: Message) {
         let Ok(made) = wire::from_raft(message.get_snapshot()) else {
             return;
         };
         let (id, index) = (made.id, made.index);
         if message.to != self.config.peer_id || self.is_installing() {
-            return self.act(SnapshotAction::Discard { id });
+            return self.push_snapshot_action(SnapshotAction::Discard { id });
         }
         self.last_heard.insert(message.from, self.ticks);
-        if message.term >= self.raw.raft.term {
+        if message.term >= self.raw_node.raft.term {
             self.last_leader_contact = Some(self.ticks);
         }
-        let _ = self.raw.step(message);
-        let taken = self.raw.snap().is_some_and(|snapshot| {
+        let _ = self.raw_node.step(message);
+        let taken = self.raw_node.snap().is_some_and(|snapshot| {
             snapshot.get_metadata().index == index
                 && wire::from_raft(snapshot).is_ok_and(|taken| taken.id == id)
         });
         if !taken {
-            self.act(SnapshotAction::Discard { id });
+            self.push_snapshot_action(SnapshotAction::Discard { id });
         }
     }
 
@@ -1570,7 +1632,7 @@ impl Group {
                     writes: vec![task],
                 });
                 match wire::from_raft(&snapshot) {
-                    Ok(made) => self.act(SnapshotAction::Install(made)),
+                    Ok(made) => self.push_snapshot_action(SnapshotAction::Install(made)),
                     // Should not happen: the manifest was parsed during staging.
                     Err(error) => {
                         tracing::error!(group = self.config.group, %error, "a snapshot without a manifest");
@@ -1580,7 +1642,7 @@ impl Group {
         }
     }
 
-    fn installed(&mut self, index: u64) {
+    fn on_snapshot_installed(&mut self, index: u64) {
         let Some(installing) = &mut self.snapshots.installing else {
             return;
         };
@@ -1591,7 +1653,7 @@ impl Group {
         let writes = std::mem::take(&mut installing.writes);
         self.actions.extend(writes.into_iter().map(Action::Write));
         for waits in &mut self.unpersisted {
-            waits.since = self.ticks;
+            waits.submitted_at_tick = self.ticks;
         }
     }
 
@@ -1607,39 +1669,39 @@ impl Group {
                     true
                 })
             {}
-            self.raw.advance_apply_to(installing.index);
+            self.raw_node.advance_apply_to(installing.index);
         }
     }
 }
 
 impl Group {
-    pub(super) fn plan(&mut self, plan: Plan) {
-        let known = self.steps.plan.as_ref();
+    pub(super) fn set_plan(&mut self, plan: MembershipPlan) {
+        let known = self.reconciler.plan.as_ref();
         if known.is_none_or(|known| known.version <= plan.version) && known != Some(&plan) {
-            self.steps.plan = Some(plan);
-            self.steps.fit_since = None;
-            self.steps.next_transfer = 0;
+            self.reconciler.plan = Some(plan);
+            self.reconciler.preferred_healthy_since = None;
+            self.reconciler.next_transfer_tick = 0;
         }
     }
 
     /// Resets the reconciliation state for a new leader.
     fn reset_reconciler(&mut self) {
-        self.steps.caught_up.clear();
-        self.steps.fit_since = None;
-        self.steps.next_transfer = 0;
+        self.reconciler.caught_up_since.clear();
+        self.reconciler.preferred_healthy_since = None;
+        self.reconciler.next_transfer_tick = 0;
     }
 
-    /// Takes the next step when it is time for one. Called at each tick.
+    /// Proposes the next step towards the desired membership, if one is due. Called on every tick.
     fn reconcile_membership(&mut self) {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         if !self.is_leader()
             || raft.lead_transferee.is_some()
-            || !self.ticks.is_multiple_of(STEP_TICKS)
+            || !self.ticks.is_multiple_of(RECONCILE_INTERVAL_TICKS)
         {
             return;
         }
         self.update_caught_up_learners();
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         // Wait for a commit in this term, which proves that any earlier leader's change is
         // complete.
@@ -1649,17 +1711,17 @@ impl Group {
         }
         let step = next_step(
             &self.members,
-            self.steps.plan.as_ref(),
+            self.reconciler.plan.as_ref(),
             &PeerView {
                 own: self.config.peer_id,
-                ready: &|peer| self.is_ready(peer),
+                ready: &|peer| self.is_ready_for_promotion(peer),
                 alive: &|peer| self.is_alive(peer),
             },
         );
         match step {
             Some(MembershipStep::Lead(to)) => {
-                if self.ticks >= self.steps.next_transfer {
-                    self.steps.next_transfer = self.ticks + OUTGOING_LEADER_RETRY_TICKS;
+                if self.ticks >= self.reconciler.next_transfer_tick {
+                    self.reconciler.next_transfer_tick = self.ticks + OUTGOING_LEADER_RETRY_TICKS;
                     self.transfer_leader(Some(to));
                 }
             }
@@ -1676,10 +1738,11 @@ impl Group {
             change
         };
         let mut change = ConfChangeV2::default();
-        let term = self.raw.raft.term;
+        let term = self.raw_node.raft.term;
         match step {
             MembershipStep::LeaveJoint
-                if self.planted(Mutation::StayJoint) && self.steps.swapped_in != term =>
+                if self.planted(PlantedBug::StayJoint)
+                    && self.reconciler.joint_entered_term != term =>
             {
                 return;
             }
@@ -1696,8 +1759,8 @@ impl Group {
                     .push(single(ConfChangeType::RemoveNode, *peer));
             }
             MembershipStep::Swap { promote, demote } => {
-                self.steps.swapped_in = term;
-                let first = self.planted(Mutation::RemoveFirst) && !demote.is_empty();
+                self.reconciler.joint_entered_term = term;
+                let first = self.planted(PlantedBug::RemoveFirst) && !demote.is_empty();
                 let promote = if first { &[][..] } else { promote };
                 change.set_transition(ConfChangeTransition::Explicit);
                 let promote = promote
@@ -1711,13 +1774,13 @@ impl Group {
         }
         tracing::info!(group = self.config.group, ?step, members = ?self.members, "changing the group's members");
         // The proposal is dropped if too much is uncommitted. The next check retries.
-        if let Err(error) = self.raw.propose_conf_change(Vec::new(), change) {
+        if let Err(error) = self.raw_node.propose_conf_change(Vec::new(), change) {
             tracing::debug!(group = self.config.group, %error, "a change of membership is not taken now");
         }
     }
 
     fn update_caught_up_learners(&mut self) {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let caught_up: BTreeMap<u64, u64> = self
             .members
             .learners
@@ -1727,16 +1790,16 @@ impl Group {
                 progress.is_some_and(|progress| self.is_caught_up(progress) && progress.matched > 0)
             })
             .map(|learner| {
-                let since = self.steps.caught_up.get(learner);
+                let since = self.reconciler.caught_up_since.get(learner);
                 (*learner, since.copied().unwrap_or(self.ticks))
             })
             .collect();
-        self.steps.caught_up = caught_up;
+        self.reconciler.caught_up_since = caught_up;
     }
 
-    /// Whether a replica has, or nearly has, what is committed.
+    /// Returns whether a replica has all or nearly all committed entries.
     fn is_caught_up(&self, progress: &raft::Progress) -> bool {
-        let log = &self.raw.raft.raft_log;
+        let log = &self.raw_node.raft.raft_log;
         match progress.state {
             ProgressState::Replicate => {
                 progress.matched + self.config.limits.caught_up_entries >= log.committed
@@ -1748,13 +1811,14 @@ impl Group {
         }
     }
 
-    fn is_ready(&self, learner: u64) -> bool {
-        let since = self.steps.caught_up.get(&learner);
+    fn is_ready_for_promotion(&self, learner: u64) -> bool {
+        let since = self.reconciler.caught_up_since.get(&learner);
         since.is_some_and(|since| self.ticks - since >= CAUGHT_UP_TICKS)
-            || self.planted(Mutation::PromoteEarly)
+            || self.planted(PlantedBug::PromoteEarly)
     }
 
-    /// Heard of within an election timeout, or this replica.
+    /// Returns whether `peer` is this replica or has sent a message within the last election
+    /// timeout.
     fn is_alive(&self, peer: u64) -> bool {
         let heard = self.last_heard.get(&peer).copied().unwrap_or(0);
         peer == self.config.peer_id
@@ -1764,20 +1828,30 @@ impl Group {
     /// Transfers leadership to the preferred leader once it has been healthy long enough.
     fn prefer_leader(&mut self) {
         let own = self.config.peer_id;
-        let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);
+        let preferred = self.reconciler.plan.as_ref().map_or(0, |plan| plan.leader);
         let is_caught_up = |progress| self.is_caught_up(progress);
         let fit = preferred != own
             && self.members.voters.contains(&preferred)
             && self.is_alive(preferred)
-            && !self.full.contains(&preferred)
-            && self.raw.raft.prs().get(preferred).is_some_and(is_caught_up);
+            && !self.disk_full_peers.contains(&preferred)
+            && self
+                .raw_node
+                .raft
+                .prs()
+                .get(preferred)
+                .is_some_and(is_caught_up);
         if !fit {
-            self.steps.fit_since = None;
+            self.reconciler.preferred_healthy_since = None;
             return;
         }
-        let since = *self.steps.fit_since.get_or_insert(self.ticks);
-        if self.ticks - since >= FIT_TICKS && self.ticks >= self.steps.next_transfer {
-            self.steps.next_transfer = self.ticks + TRANSFER_RETRY_TICKS;
+        let since = *self
+            .reconciler
+            .preferred_healthy_since
+            .get_or_insert(self.ticks);
+        if self.ticks - since >= PREFERRED_LEADER_HEALTHY_TICKS
+            && self.ticks >= self.reconciler.next_transfer_tick
+        {
+            self.reconciler.next_transfer_tick = self.ticks + TRANSFER_RETRY_TICKS;
             self.transfer_leader(Some(preferred));
         }
     }

@@ -5,8 +5,8 @@
 mod api;
 mod group;
 mod planted;
+mod reconcile;
 mod snapshot;
-mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +15,6 @@ pub use crate::wire::snapshot::SnapshotMeta;
 pub use api::*;
 pub use group::Group;
 #[cfg(feature = "planted-bugs")]
-pub use planted::Mutation;
+pub use planted::PlantedBug;
+pub use reconcile::MembershipPlan;
 pub use snapshot::{SnapshotAction, SnapshotInput};
-pub use steps::Plan;

@@ -3,20 +3,23 @@
 
 /// An injectable ordering bug. Each has occurred in a real system.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Mutation {
+pub enum PlantedBug {
     /// A follower's append responses and votes leave before its fsync.
     FollowerEarly,
-    /// A leader answers when its own disk has the entry.
+    /// The leader acknowledges a proposal once the entry is on its own disk, without waiting for a
+    /// majority.
     AckLocal,
-    /// A leader answers as soon as it has proposed.
+    /// The leader acknowledges a proposal as soon as it is proposed.
     AckProposed,
-    /// Proposals are answered in their order, whatever was committed.
+    /// Proposals are acknowledged in submission order, regardless of which entries were committed.
     Fifo,
-    /// The messages of a Ready without a write overtake the writes before it.
+    /// Messages of a `Ready` without a write are sent before earlier writes are durable.
     EmptyEarly,
-    /// A proposal is answered by its index alone, and waits on after a loss of leadership.
+    /// A proposal is matched by index without checking the term, and stays pending after leadership
+    /// is lost.
     NoTermCheck,
-    /// A Ready with nothing but a new term or vote is not waited for.
+    /// Messages are sent without waiting for a `Ready` that only changes the term or vote to be
+    /// durable.
     TermVoteNotWaited,
     /// A leader sends messages before its own vote is durable.
     NoGate,
@@ -33,35 +36,36 @@ pub enum Mutation {
 impl super::Group {
     /// Plants a bug, for the tests of the simulator.
     #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, mutation: Option<Mutation>) {
+    pub fn plant(&mut self, mutation: Option<PlantedBug>) {
         self.mutation = mutation;
     }
 
     #[cfg(feature = "planted-bugs")]
-    pub(super) fn planted(&self, mutation: Mutation) -> bool {
+    pub(super) fn planted(&self, mutation: PlantedBug) -> bool {
         self.mutation == Some(mutation)
     }
 
     #[cfg(not(feature = "planted-bugs"))]
-    pub(super) const fn planted(&self, _mutation: Mutation) -> bool {
+    pub(super) const fn planted(&self, _mutation: PlantedBug) -> bool {
         false
     }
 
-    /// Pops a waiter for each committed entry that is not empty.
+    /// Deliberately buggy acknowledgement for the simulator: acknowledges the oldest pending
+    /// proposal for each non-empty committed entry, without checking that they match.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn answer_in_order(&mut self) {
-        let reached = self.raw.raft.raft_log.committed;
+        let reached = self.raw_node.raft.raft_log.committed;
         while self.answered < reached {
             self.answered += 1;
             let empty = self
-                .raw
+                .raw_node
                 .store()
-                .slot(self.answered)
+                .entry_meta(self.answered)
                 .is_none_or(|slot| slot.context_len == 0);
-            if !empty && let Some((index, waiter)) = self.waiters.pop_first() {
+            if !empty && let Some((index, waiter)) = self.pending_proposals.pop_first() {
                 let (ticket, ack) = (waiter.ticket, waiter.ack);
                 self.actions
-                    .push(super::Action::Committed { ticket, index, ack });
+                    .push(super::Action::CommittedEntry { ticket, index, ack });
             }
         }
     }

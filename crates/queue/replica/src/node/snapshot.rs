@@ -13,48 +13,49 @@ use wal::WriteTask;
 
 use super::SnapshotMeta;
 
-/// Maximum burst in bytes for throttled appends, so that some messages pass between progress
-/// reports.
-pub(super) const CREDIT_MAX: u64 = 8 << 20;
+/// Maximum burst in bytes of new mail while appends are throttled for an outgoing snapshot. Lets
+/// some messages pass between snapshot progress reports.
+pub(super) const APPEND_ALLOWANCE_BYTES_MAX: u64 = 8 << 20;
 
 /// Minimum append allowance in bytes per tick while a follower installs a snapshot: 1 MB/s. A
 /// snapshot too small to measure must not stall all mail.
-const PACE_MIN: u64 = 50_000;
+const APPEND_BYTES_PER_TICK_MIN: u64 = 50_000;
 
-/// A snapshot event reported by the driver.
+/// A snapshot event that the caller reports to the Raft group.
 #[derive(Debug)]
 pub enum SnapshotInput {
     /// Response to [`SnapshotAction::Make`].
     Made {
-        /// Peer id.
+        /// ID of the peer that needs the snapshot.
         to: u64,
         /// The snapshot, or `None` if one cannot be created now.
-        made: Option<SnapshotMeta>,
+        snapshot: Option<SnapshotMeta>,
     },
     /// More snapshot data was sent to some follower.
     Progress {
         /// Bytes sent since the last report.
-        octets: u64,
+        bytes: u64,
     },
     /// The answer to [`SnapshotAction::Send`].
     Sent {
-        /// Peer id.
+        /// ID of the peer that the snapshot was sent to.
         to: u64,
-        /// [`SnapshotMeta::id`].
+        /// The snapshot's ID ([`SnapshotMeta::id`]).
         id: u64,
         /// Whether the receiver has durably staged the snapshot and passed it to Raft.
         staged: bool,
     },
-    /// A snapshot is staged here, verified and durable; this is its message.
+    /// An incoming snapshot is verified and durably stored in the staging area. Contains its Raft
+    /// message.
     Staged(Message),
-    /// What [`SnapshotAction::Install`] asked for is durable.
+    /// The snapshot installation requested by [`SnapshotAction::Install`] is complete and durable.
     Installed {
-        /// Its index.
+        /// Log index of the installed snapshot.
         index: u64,
     },
 }
 
-/// A snapshot operation for the driver to perform.
+/// A snapshot operation that the Raft group asks its caller to perform.
 #[derive(Debug)]
 pub enum SnapshotAction {
     /// Create a snapshot of the durably applied state, then report [`SnapshotInput::Made`].
@@ -62,18 +63,20 @@ pub enum SnapshotAction {
         /// ID of the peer that needs the snapshot.
         to: u64,
     },
-    /// Send it; then [`SnapshotInput::Sent`], always.
+    /// Send the snapshot to a peer. The result must always be reported with
+    /// [`SnapshotInput::Sent`].
     Send {
-        /// Peer id.
+        /// ID of the peer to send the snapshot to.
         to: u64,
-        /// [`SnapshotMeta::id`].
+        /// The snapshot's ID ([`SnapshotMeta::id`]).
         id: u64,
-        /// To be handed to the receiver's Raft when everything is staged there.
+        /// The Raft message that the receiver passes to its Raft group once it has stored the whole
+        /// snapshot.
         message: Box<Message>,
     },
     /// Drop an outgoing snapshot that is no longer needed.
     Drop {
-        /// [`SnapshotMeta::id`].
+        /// The snapshot's ID ([`SnapshotMeta::id`]).
         id: u64,
     },
     /// Once all dispatched entries are applied, replace rows and bodies with the staged snapshot,
@@ -81,7 +84,7 @@ pub enum SnapshotAction {
     Install(SnapshotMeta),
     /// Discard a staged incoming snapshot.
     Discard {
-        /// [`SnapshotMeta::id`].
+        /// The snapshot's ID ([`SnapshotMeta::id`]).
         id: u64,
     },
 }
@@ -95,16 +98,16 @@ pub(super) struct OutgoingSnapshot {
     pub(super) staged: bool,
     pub(super) since: u64,
     /// Tick at which sending started.
-    pub(super) begun: u64,
+    pub(super) started_at_tick: u64,
     pub(super) bytes_sent: u64,
 }
 
 impl OutgoingSnapshot {
     /// Returns the append allowance in bytes per tick during installation: half the rate at which
     /// the snapshot was sent.
-    pub(super) fn pace(&self) -> u64 {
-        let ticks = self.since.saturating_sub(self.begun).max(1);
-        (self.bytes_sent / ticks / 2).max(PACE_MIN)
+    pub(super) fn append_bytes_per_tick(&self) -> u64 {
+        let ticks = self.since.saturating_sub(self.started_at_tick).max(1);
+        (self.bytes_sent / ticks / 2).max(APPEND_BYTES_PER_TICK_MIN)
     }
 }
 
@@ -119,11 +122,11 @@ pub(super) struct IncomingSnapshot {
     pub(super) writes: Vec<WriteTask>,
 }
 
-/// What a group knows of snapshots under way.
+/// A Raft group's state for snapshots that are being created, sent or installed.
 #[derive(Debug, Default)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotTracker {
     /// Tick at which snapshot creation was requested, by peer.
-    pub(super) making: BTreeMap<u64, u64>,
+    pub(super) creating: BTreeMap<u64, u64>,
     /// Snapshots waiting for Raft to pick them up, with the tick of the offer.
     pub(super) offered: BTreeMap<u64, (SnapshotMeta, u64)>,
     pub(super) sending: BTreeMap<u64, OutgoingSnapshot>,
@@ -132,14 +135,14 @@ pub(super) struct Snapshots {
     pub(super) installing: Option<IncomingSnapshot>,
     pub(super) over_budget: bool,
     /// Remaining byte allowance for new mail while throttled.
-    pub(super) credit: u64,
+    pub(super) append_allowance: u64,
 }
 
-impl Snapshots {
+impl SnapshotTracker {
     /// Returns whether Raft requested a snapshot for this peer that is not yet being sent.
-    pub(super) fn wanted(&self, peer: u64) -> bool {
+    pub(super) fn is_requested(&self, peer: u64) -> bool {
         let waits = self.backoff.contains_key(&peer) && !self.sending.contains_key(&peer);
-        waits || self.making.contains_key(&peer) || self.offered.contains_key(&peer)
+        waits || self.creating.contains_key(&peer) || self.offered.contains_key(&peer)
     }
 
     /// Returns the lowest index of any outgoing snapshot. Later entries must be retained for its
@@ -150,7 +153,7 @@ impl Snapshots {
         offered.chain(sending).min().unwrap_or(u64::MAX)
     }
 
-    /// The snapshot that is on its way to a peer.
+    /// Returns the ID of the snapshot that is being sent to `peer`, if any.
     pub(super) fn outgoing_id(&self, peer: u64) -> Option<u64> {
         self.sending
             .get(&peer)

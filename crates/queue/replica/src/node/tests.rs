@@ -40,7 +40,7 @@ pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
         ticket,
         context: Bytes::from_static(b"command"),
         data: Bytes::from(vec![b'x'; size]),
-        ack: Ack::Commit,
+        ack: AckMode::Commit,
         urgent: false,
     }
 }
@@ -48,9 +48,9 @@ pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
 /// An in-memory cluster. By default every message arrives and every write is durable immediately.
 pub(super) struct TestCluster {
     pub(super) groups: Vec<Group>,
-    /// The crashed replica, which sends, receives and ticks no more.
-    pub(super) dead: Option<usize>,
-    hung: Option<usize>,
+    /// Index of the crashed replica, which no longer sends, receives or ticks.
+    pub(super) crashed: Option<usize>,
+    hung_disk: Option<usize>,
     dropping_inbound: Option<usize>,
     events: Vec<(usize, Action)>,
     /// The replica index and urgency of each write with entries.
@@ -61,15 +61,15 @@ impl TestCluster {
     pub(super) fn new(groups: Vec<Group>) -> TestCluster {
         TestCluster {
             groups,
-            dead: None,
-            hung: None,
+            crashed: None,
+            hung_disk: None,
             dropping_inbound: None,
             events: Vec::new(),
             written: Vec::new(),
         }
     }
 
-    fn of_three() -> TestCluster {
+    fn with_three_replicas() -> TestCluster {
         TestCluster::new(
             (1..=3)
                 .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
@@ -77,15 +77,15 @@ impl TestCluster {
         )
     }
 
-    pub(super) fn handle(&mut self, k: usize, input: Input) {
-        self.groups[k].handle(input);
+    pub(super) fn handle(&mut self, replica: usize, input: Input) {
+        self.groups[replica].handle(input);
         self.run_until_idle();
     }
 
     pub(super) fn tick(&mut self, times: usize) {
         for _ in 0..times {
-            for (k, group) in self.groups.iter_mut().enumerate() {
-                if self.dead != Some(k) {
+            for (replica, group) in self.groups.iter_mut().enumerate() {
+                if self.crashed != Some(replica) {
                     group.handle(Input::Tick);
                 }
             }
@@ -96,34 +96,34 @@ impl TestCluster {
     fn run_until_idle(&mut self) {
         loop {
             let actions: Vec<_> = (0..self.groups.len())
-                .flat_map(|k| {
-                    self.groups[k]
+                .flat_map(|replica| {
+                    self.groups[replica]
                         .drain()
                         .into_iter()
-                        .map(move |action| (k, action))
+                        .map(move |action| (replica, action))
                 })
                 .collect();
             if actions.is_empty() {
                 return;
             }
-            for (k, action) in actions {
-                self.act(k, action);
+            for (replica, action) in actions {
+                self.perform_action(replica, action);
             }
         }
     }
 
-    fn act(&mut self, k: usize, action: Action) {
+    fn perform_action(&mut self, replica: usize, action: Action) {
         match action {
             Action::Send(messages) => {
                 for message in messages {
                     let to = message.to as usize - 1;
-                    let cut = self.dead == Some(to) || self.dead == Some(k);
+                    let cut = self.crashed == Some(to) || self.crashed == Some(replica);
                     if !cut && self.dropping_inbound != Some(to) && to < self.groups.len() {
                         self.groups[to].handle(Input::Step(message));
                     }
                 }
             }
-            Action::Write(task) if self.hung != Some(k) => {
+            Action::Write(task) if self.hung_disk != Some(replica) => {
                 let place = |entry: &wal::Entry| {
                     let location = Location {
                         segment: 1,
@@ -136,56 +136,61 @@ impl TestCluster {
                 let locations = task.entries.iter().map(place).collect();
                 let number = task.number;
                 if !task.entries.is_empty() {
-                    self.written.push((k, task.urgent));
+                    self.written.push((replica, task.urgent));
                 }
-                self.groups[k].handle(Input::Persisted { number, locations });
+                self.groups[replica].handle(Input::Persisted { number, locations });
             }
             Action::Apply(entries) => {
                 let index = entries.last().expect("an apply has entries").index;
-                self.groups[k].handle(Input::Applied { index });
-                self.events.push((k, Action::Apply(entries)));
+                self.groups[replica].handle(Input::Applied { index });
+                self.events.push((replica, Action::Apply(entries)));
             }
-            other => self.events.push((k, other)),
+            other => self.events.push((replica, other)),
         }
     }
 
     pub(super) fn leader(&self) -> Option<usize> {
-        (0..self.groups.len()).find(|&k| self.groups[k].role() == Role::Leader)
+        (0..self.groups.len()).find(|&replica| self.groups[replica].role() == Role::Leader)
     }
 
     pub(super) fn committed(&self, ticket: u64) -> bool {
-        let hit = |event: &(usize, Action)| matches!(event.1, Action::Committed { ticket: t, .. } if t == ticket);
+        let hit = |event: &(usize, Action)| matches!(event.1, Action::CommittedEntry { ticket: t, .. } if t == ticket);
         self.events.iter().any(hit)
     }
 }
 
 #[test]
 fn three_replicas_elect_leader_and_commit() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    assert_eq!(room.leader(), Some(0));
-    room.handle(0, Input::Propose(vec![proposal(7, 10)]));
-    assert!(room.committed(7));
-    room.tick(3);
-    assert!(room.groups.iter().all(|group| group.status().applied == 2));
-    assert_eq!(room.groups[0].status().peers.len(), 2);
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    assert_eq!(cluster.leader(), Some(0));
+    cluster.handle(0, Input::Propose(vec![proposal(7, 10)]));
+    assert!(cluster.committed(7));
+    cluster.tick(3);
+    assert!(
+        cluster
+            .groups
+            .iter()
+            .all(|group| group.status().applied == 2)
+    );
+    assert_eq!(cluster.groups[0].status().peers.len(), 2);
 }
 
 #[test]
 fn a_follower_refuses_and_names_the_leader() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    room.handle(1, Input::Propose(vec![proposal(1, 0)]));
-    let why = ProposalRejection::NotLeader { leader: Some(1) };
-    let refused = |event: &(usize, Action)| matches!(event.1, Action::Refused { ticket: 1, reason: w } if w == why);
-    assert!(room.events.iter().any(refused));
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    cluster.handle(1, Input::Propose(vec![proposal(1, 0)]));
+    let rejection = ProposalRejection::NotLeader { leader: Some(1) };
+    let refused = |event: &(usize, Action)| matches!(event.1, Action::Refused { ticket: 1, reason: w } if w == rejection);
+    assert!(cluster.events.iter().any(refused));
 }
 
 #[test]
 fn local_message_types_from_network_are_ignored() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    let last = room.groups[0].status().last;
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    let last = cluster.groups[0].status().last;
     for kind in [
         MessageType::MsgPropose,
         MessageType::MsgHup,
@@ -201,47 +206,47 @@ fn local_message_types_from_network_are_ignored() {
         };
         message.set_msg_type(kind);
         message.set_entries(vec![raft::eraftpb::Entry::default()].into());
-        room.handle(0, Input::Step(message));
+        cluster.handle(0, Input::Step(message));
     }
-    assert_eq!(room.groups[0].status().last, last);
-    assert_eq!(room.leader(), Some(0));
+    assert_eq!(cluster.groups[0].status().last, last);
+    assert_eq!(cluster.leader(), Some(0));
 }
 
 #[test]
 fn heartbeat_commit_beyond_log_aborts_replica() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
     let mut heartbeat = Message {
         from: 1,
         to: 2,
-        term: room.groups[0].term(),
+        term: cluster.groups[0].term(),
         commit: 50,
         ..Message::default()
     };
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-    room.handle(1, Input::Step(heartbeat));
+    cluster.handle(1, Input::Step(heartbeat));
     let lost = AbortReason::LostEntries {
         group: 1,
         last: 1,
-        known: 50,
+        known_index: 50,
     };
     let stops =
         |event: &(usize, Action)| matches!(event.1, Action::Abort { reason } if reason == lost);
-    assert!(room.events.iter().any(stops));
-    assert!(room.groups[1].drain().is_empty());
+    assert!(cluster.events.iter().any(stops));
+    assert!(cluster.groups[1].drain().is_empty());
 }
 
 #[test]
-fn a_leader_with_a_hung_disk_hands_over_and_stops_in_the_end() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    room.hung = Some(0);
-    room.handle(0, Input::Propose(vec![proposal(1, 10)]));
-    room.tick(2 * 10 + 5);
-    let next = room.leader().expect("somebody leads");
+fn leader_with_hung_disk_transfers_leadership_then_aborts() {
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    cluster.hung_disk = Some(0);
+    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    cluster.tick(2 * 10 + 5);
+    let next = cluster.leader().expect("somebody leads");
     assert_ne!(next, 0, "a leader that cannot apply must not stay");
-    // Whoever took over committed the entry: two disks have it.
-    room.tick(700);
+    // Run past the hung-disk timeout, after which the old leader must abort.
+    cluster.tick(700);
     let hung = |event: &(usize, Action)| {
         matches!(
             event,
@@ -253,7 +258,7 @@ fn a_leader_with_a_hung_disk_hands_over_and_stops_in_the_end() {
             )
         )
     };
-    assert!(room.events.iter().any(hung));
+    assert!(cluster.events.iter().any(hung));
 }
 
 #[test]
@@ -301,30 +306,30 @@ fn proposals_wait_while_too_much_is_unapplied() {
 
 #[test]
 fn truncation_waits_for_follower_until_over_budget() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    room.dropping_inbound = Some(2);
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    cluster.dropping_inbound = Some(2);
     for ticket in 0..10 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
     let truncate = |over_budget| Input::Truncate {
         upto: 11,
         over_budget,
     };
-    room.handle(0, truncate(true));
-    let first = room.groups[0].status().first;
+    cluster.handle(0, truncate(true));
+    let first = cluster.groups[0].status().first;
     assert!(first <= 2, "a follower that lags a moment holds the log");
     // The follower's messages still arrive, so remove it to make it silent.
-    let silent = room.groups.remove(2);
-    room.tick(12_001);
-    room.handle(0, truncate(false));
+    let silent = cluster.groups.remove(2);
+    cluster.tick(12_001);
+    cluster.handle(0, truncate(false));
     assert_eq!(
-        room.groups[0].status().first,
+        cluster.groups[0].status().first,
         first,
         "there is room: the log waits"
     );
-    room.handle(0, truncate(true));
-    let status = room.groups[0].status();
+    cluster.handle(0, truncate(true));
+    let status = cluster.groups[0].status();
     assert_eq!(status.first, 12);
     assert!(
         status
@@ -332,30 +337,33 @@ fn truncation_waits_for_follower_until_over_budget() {
             .iter()
             .any(|peer| peer.peer == 3 && peer.needs_snapshot)
     );
-    // Followers hear by heartbeat how far they may truncate.
-    room.tick(4);
-    room.handle(1, truncate(false));
-    assert_eq!(room.groups[1].status().first, 12);
+    // Followers learn from heartbeats how far they may truncate.
+    cluster.tick(4);
+    cluster.handle(1, truncate(false));
+    assert_eq!(cluster.groups[1].status().first, 12);
     drop(silent);
 }
 
 #[test]
-fn a_lagging_follower_is_served_from_the_disk_when_the_cache_is_small() {
-    let mut room = TestCluster::new(
+fn lagging_follower_is_served_from_disk_on_cache_miss() {
+    let mut cluster = TestCluster::new(
         (1..=3)
             .map(|peer| group(config(peer, &[1, 2, 3]), 0))
             .collect(),
     );
-    room.tick(12);
-    room.dropping_inbound = Some(2);
+    cluster.tick(12);
+    cluster.dropping_inbound = Some(2);
     for ticket in 0..10 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 100)]));
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100)]));
     }
-    assert!(room.groups[0].cached(5).is_none(), "the budget is nothing");
-    room.dropping_inbound = None;
+    assert!(
+        cluster.groups[0].cached(5).is_none(),
+        "the budget is nothing"
+    );
+    cluster.dropping_inbound = None;
     for _ in 0..20 {
-        room.tick(1);
-        let fetches: Vec<_> = room
+        cluster.tick(1);
+        let fetches: Vec<_> = cluster
             .events
             .extract_if(.., |event| matches!(event, (0, Action::Fetch { .. })))
             .collect();
@@ -381,20 +389,20 @@ fn a_lagging_follower_is_served_from_the_disk_when_the_cache_is_small() {
                 )
             };
             let entries = entries.iter().map(read).collect();
-            room.handle(0, Input::Fetched { id, entries });
+            cluster.handle(0, Input::Fetched { id, entries });
         }
     }
-    assert_eq!(room.groups[2].status().applied, 11);
+    assert_eq!(cluster.groups[2].status().applied, 11);
 }
 
 #[test]
-fn a_log_that_ends_before_what_is_applied_does_not_start() {
+fn start_fails_if_log_ends_before_applied_index() {
     let log = GroupLog::new(CacheBudget::new(1 << 20));
     let error = Group::new(config(1, &[1]), log, HardState::default(), 5).err();
     assert!(matches!(
         error,
         Some(StartError::LogTooShort {
-            known: 5,
+            known_index: 5,
             last: 0,
             ..
         })
@@ -422,7 +430,7 @@ fn conf_change_scan_omits_entry_data() {
 }
 
 #[test]
-fn a_location_that_comes_late_for_a_replaced_entry_is_forgotten() {
+fn late_location_of_replaced_entry_is_ignored() {
     let entry = |index, term| raft::eraftpb::Entry {
         index,
         term,
@@ -451,12 +459,12 @@ fn a_location_that_comes_late_for_a_replaced_entry_is_forgotten() {
 
 #[test]
 fn late_rejection_keeps_next_index_above_match() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    room.handle(0, Input::Propose(vec![proposal(1, 10)]));
-    let leader = &mut room.groups[0];
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    let leader = &mut cluster.groups[0];
     let progress = leader
-        .raw
+        .raw_node
         .raft
         .mut_prs()
         .get_mut(2)
@@ -475,6 +483,11 @@ fn late_rejection_keeps_next_index_above_match() {
     };
     rejection.set_msg_type(MessageType::MsgAppendResponse);
     leader.handle(Input::Step(rejection));
-    let progress = leader.raw.raft.prs().get(2).expect("peer 2 is a member");
+    let progress = leader
+        .raw_node
+        .raft
+        .prs()
+        .get(2)
+        .expect("peer 2 is a member");
     assert!(progress.next_idx > progress.matched);
 }

@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Length of a record header in bytes.
-pub const HEADER: usize = 1 + 4 + 16;
+pub const HEADER_BYTES: usize = 1 + 4 + 16;
 
 /// Maximum payload length: one log entry's data plus some margin.
 const PAYLOAD_MAX: usize = 4 << 20;
@@ -25,9 +25,9 @@ const END: u8 = 3;
 /// One record of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
-    /// A replicated row.
+    /// A row of the replicated state.
     Row {
-        /// Number of its table.
+        /// Number of the table that the row belongs to.
         table: u8,
         /// Row key without the group prefix.
         key: Bytes,
@@ -38,10 +38,10 @@ pub enum Record {
     Body {
         /// Raft index.
         index: u64,
-        /// Live extents.
+        /// Number of byte ranges (extents) in the entry's data that messages still refer to.
         extents: u32,
-        /// Total bytes of the live extents.
-        octets: u64,
+        /// Total length of the byte ranges in the entry's data that messages still refer to.
+        live_bytes: u64,
         /// All of the entry's data.
         data: Bytes,
     },
@@ -53,28 +53,29 @@ pub enum Record {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotCorruption {
     /// A record fails its checksum.
-    #[error("record {at} fails its checksum")]
+    #[error("record {record} fails its checksum")]
     Checksum {
         /// Position of the record in the stream.
-        at: u64,
+        record: u64,
     },
     /// A record is malformed.
-    #[error("record {at} does not have this format")]
+    #[error("record {record} does not have this format")]
     Malformed {
         /// Position of the record in the stream.
-        at: u64,
+        record: u64,
     },
     /// The stream ends inside a record or before the end record.
-    #[error("it is cut short after {at} records")]
+    #[error("it is cut short after {record} records")]
     Short {
         /// Number of complete records.
-        at: u64,
+        record: u64,
     },
-    /// Records are missing, doubled or of another snapshot.
-    #[error("its end does not fit its {at} records, or another snapshot's")]
+    /// The end record does not match the stream: records are missing, duplicated or from another
+    /// snapshot.
+    #[error("its end does not fit its {record} records, or another snapshot's")]
     EndMismatch {
-        /// Records before the end.
-        at: u64,
+        /// Number of records before the end record.
+        record: u64,
     },
 }
 
@@ -85,23 +86,23 @@ fn checksum(kind: u8, payload: &[u8]) -> u128 {
     sum.digest128()
 }
 
-/// Writes records.
+/// Encodes snapshot records into a buffer.
 #[derive(Default)]
-pub struct Encoder {
+pub struct SnapshotEncoder {
     out: BytesMut,
     root: Xxh3,
     rows: u64,
     bodies: u64,
 }
 
-impl Encoder {
+impl SnapshotEncoder {
     fn push(&mut self, kind: u8, payload: &[&[u8]]) {
         let length: usize = payload.iter().map(|part| part.len()).sum();
         let mut sum = Xxh3::new();
         sum.update(&[kind]);
         payload.iter().for_each(|part| sum.update(part));
         let at = self.out.len();
-        self.out.reserve(HEADER + length);
+        self.out.reserve(HEADER_BYTES + length);
         self.out.put_u8(kind);
         self.out.put_u32_le(length as u32);
         self.out.put_u128_le(sum.digest128());
@@ -117,12 +118,12 @@ impl Encoder {
     }
 
     /// Appends a body record.
-    pub fn body(&mut self, index: u64, extents: u32, octets: u64, data: &[u8]) {
+    pub fn body(&mut self, index: u64, extents: u32, live_bytes: u64, data: &[u8]) {
         self.bodies += 1;
         let mut head = [0; 20];
         head[..8].copy_from_slice(&index.to_le_bytes());
         head[8..12].copy_from_slice(&extents.to_le_bytes());
-        head[12..].copy_from_slice(&octets.to_le_bytes());
+        head[12..].copy_from_slice(&live_bytes.to_le_bytes());
         self.push(BODY, &[&head, data]);
     }
 
@@ -137,12 +138,12 @@ impl Encoder {
         self.push(END, &[&payload]);
     }
 
-    /// Returns the bytes buffered since the last [`Encoder::take`].
+    /// Returns the bytes buffered since the last [`SnapshotEncoder::take`].
     pub fn len(&self) -> usize {
         self.out.len()
     }
 
-    /// Returns whether nothing was buffered since the last [`Encoder::take`].
+    /// Returns whether nothing was buffered since the last [`SnapshotEncoder::take`].
     pub fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
@@ -153,7 +154,7 @@ impl Encoder {
     }
 }
 
-/// Reads records and checks them.
+/// Decodes snapshot records and verifies their checksums.
 pub struct SnapshotDecoder {
     id: u64,
     root: Xxh3,
@@ -174,8 +175,8 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Records so far.
-    fn at(&self) -> u64 {
+    /// Returns the number of records decoded so far.
+    fn records_read(&self) -> u64 {
         self.rows + self.bodies
     }
 
@@ -183,31 +184,36 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// Fails if the length exceeds the maximum or the stream has already ended.
-    pub fn payload_len(&self, header: &[u8; HEADER]) -> Result<usize, SnapshotCorruption> {
+    pub fn payload_len(&self, header: &[u8; HEADER_BYTES]) -> Result<usize, SnapshotCorruption> {
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match length <= PAYLOAD_MAX && !self.ended {
             true => Ok(length),
-            false => Err(SnapshotCorruption::Malformed { at: self.at() }),
+            false => Err(SnapshotCorruption::Malformed {
+                record: self.records_read(),
+            }),
         }
     }
 
-    /// The next record of a chunk of whole ones; `None` at the chunk's end.
+    /// Decodes the next record from `chunk`, which must contain whole records. Returns `None` at
+    /// the end of the chunk.
     ///
     /// # Errors
-    /// [`SnapshotCorruption`]: nothing of this snapshot may be used.
+    /// Returns [`SnapshotCorruption`], after which no part of the snapshot may be used.
     pub fn next(&mut self, chunk: &mut Bytes) -> Result<Option<Record>, SnapshotCorruption> {
         if chunk.is_empty() {
             return Ok(None);
         }
-        let short = SnapshotCorruption::Short { at: self.at() };
-        let Some(header) = chunk.first_chunk::<HEADER>().copied() else {
+        let short = SnapshotCorruption::Short {
+            record: self.records_read(),
+        };
+        let Some(header) = chunk.first_chunk::<HEADER_BYTES>().copied() else {
             return Err(short);
         };
         let length = self.payload_len(&header)?;
-        if chunk.len() < HEADER + length {
+        if chunk.len() < HEADER_BYTES + length {
             return Err(short);
         }
-        chunk.advance(HEADER);
+        chunk.advance(HEADER_BYTES);
         let payload = chunk.split_to(length);
         self.record(&header, payload).map(Some)
     }
@@ -218,16 +224,16 @@ impl SnapshotDecoder {
     /// [`SnapshotCorruption`].
     pub fn record(
         &mut self,
-        header: &[u8; HEADER],
+        header: &[u8; HEADER_BYTES],
         payload: Bytes,
     ) -> Result<Record, SnapshotCorruption> {
-        let at = self.at();
+        let at = self.records_read();
         let sum = (&header[5..]).get_u128_le();
         if checksum(header[0], &payload) != sum {
-            return Err(SnapshotCorruption::Checksum { at });
+            return Err(SnapshotCorruption::Checksum { record: at });
         }
-        let record =
-            parse(header[0], payload.clone()).ok_or(SnapshotCorruption::Malformed { at })?;
+        let record = parse(header[0], payload.clone())
+            .ok_or(SnapshotCorruption::Malformed { record: at })?;
         match &record {
             Record::Row { .. } => self.rows += 1,
             Record::Body { .. } => self.bodies += 1,
@@ -245,7 +251,7 @@ impl SnapshotDecoder {
         ];
         let root = payload.get_u128_le();
         if claimed != [self.id, self.rows, self.bodies] || root != self.root.digest128() {
-            return Err(SnapshotCorruption::EndMismatch { at });
+            return Err(SnapshotCorruption::EndMismatch { record: at });
         }
         self.ended = true;
         Ok(())
@@ -258,7 +264,9 @@ impl SnapshotDecoder {
     pub fn finish(&self) -> Result<(), SnapshotCorruption> {
         match self.ended {
             true => Ok(()),
-            false => Err(SnapshotCorruption::Short { at: self.at() }),
+            false => Err(SnapshotCorruption::Short {
+                record: self.records_read(),
+            }),
         }
     }
 }
@@ -282,7 +290,7 @@ pub(super) fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
         BODY if payload.len() >= 20 => Some(Record::Body {
             index: payload.get_u64_le(),
             extents: payload.get_u32_le(),
-            octets: payload.get_u64_le(),
+            live_bytes: payload.get_u64_le(),
             data: payload,
         }),
         END if payload.len() == 40 => Some(Record::End),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::record::HEADER;
+use super::record::HEADER_BYTES;
 use super::{Record, SnapshotCorruption, SnapshotDecoder};
 
 /// Bytes written between syncs. One large sync at the end would stall all mail.
@@ -22,7 +22,7 @@ pub struct Staging {
 /// A snapshot that is being written, or is complete.
 #[derive(Debug)]
 pub struct StagedSnapshot {
-    /// The file.
+    /// Path of the staging file.
     pub path: PathBuf,
     file: File,
     unsynced: u64,
@@ -96,7 +96,7 @@ impl Staging {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         let mut checker = SnapshotDecoder::new(id);
         loop {
-            let mut header = [0; HEADER];
+            let mut header = [0; HEADER_BYTES];
             match file.read_exact(&mut header) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 other => other?,

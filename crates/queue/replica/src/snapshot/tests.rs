@@ -12,26 +12,26 @@ fn records() -> impl Strategy<Value = Vec<Record>> {
     let row = (0_u8..13, bytes(40), bytes(80));
     let row = row.prop_map(|(table, key, value)| Record::Row { table, key, value });
     let body = (any::<u64>(), any::<u32>(), any::<u64>(), bytes(200));
-    let body = body.prop_map(|(index, extents, octets, data)| Record::Body {
+    let body = body.prop_map(|(index, extents, encoded, data)| Record::Body {
         index,
         extents,
-        octets,
+        live_bytes: encoded,
         data,
     });
     proptest::collection::vec(prop_oneof![row, body], 0..12)
 }
 
 fn encode(id: u64, records: &[Record]) -> Vec<u8> {
-    let mut encoder = Encoder::default();
+    let mut encoder = SnapshotEncoder::default();
     for record in records {
         match record {
             Record::Row { table, key, value } => encoder.row(*table, key, value),
             Record::Body {
                 index,
                 extents,
-                octets,
+                live_bytes: encoded,
                 data,
-            } => encoder.body(*index, *extents, *octets, data),
+            } => encoder.body(*index, *extents, *encoded, data),
             Record::End => {}
         }
     }
@@ -40,8 +40,8 @@ fn encode(id: u64, records: &[Record]) -> Vec<u8> {
 }
 
 /// Decodes and verifies a snapshot as a receiver would.
-fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
-    let mut chunk = Bytes::from(octets);
+fn decode_and_verify(id: u64, encoded: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
+    let mut chunk = Bytes::from(encoded);
     let mut checker = SnapshotDecoder::new(id);
     let mut out = Vec::new();
     while let Some(record) = checker.next(&mut chunk)? {
@@ -55,27 +55,27 @@ fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
 proptest! {
     #[test]
     fn records_round_trip(id: u64, records in records()) {
-        prop_assert_eq!(check(id, encode(id, &records)), Ok(records));
+        prop_assert_eq!(decode_and_verify(id, encode(id, &records)), Ok(records));
     }
 
     #[test]
     fn a_flipped_bit_anywhere_is_noticed(records in records(), at: prop::sample::Index, bit in 0..8_u8) {
-        let mut octets = encode(7, &records);
-        let at = at.index(octets.len());
-        octets[at] ^= 1_u8 << bit;
-        prop_assert!(check(7, octets).is_err());
+        let mut encoded = encode(7, &records);
+        let at = at.index(encoded.len());
+        encoded[at] ^= 1_u8 << bit;
+        prop_assert!(decode_and_verify(7, encoded).is_err());
     }
 
     #[test]
     fn truncation_is_detected(records in records(), at: prop::sample::Index) {
-        let mut octets = encode(7, &records);
-        octets.truncate(at.index(octets.len()));
-        prop_assert!(check(7, octets).is_err());
+        let mut encoded = encode(7, &records);
+        encoded.truncate(at.index(encoded.len()));
+        prop_assert!(decode_and_verify(7, encoded).is_err());
     }
 }
 
 #[test]
-fn the_end_of_another_snapshot_does_not_fit() {
+fn end_record_of_another_snapshot_is_rejected() {
     let row = |key: &'static [u8]| Record::Row {
         table: 1,
         key: Bytes::from_static(key),
@@ -83,15 +83,15 @@ fn the_end_of_another_snapshot_does_not_fit() {
     };
     let (one, two) = ([row(b"a"), row(b"b")], [row(b"b"), row(b"a")]);
     assert!(matches!(
-        check(8, encode(7, &one)),
+        decode_and_verify(8, encode(7, &one)),
         Err(SnapshotCorruption::EndMismatch { .. })
     ));
-    // The same records in another order, with the end of the first.
+    // Reordered records combined with the original end record must be rejected.
     let (first, second) = (encode(7, &one), encode(7, &two));
-    let end = first.len() - record::HEADER - 40;
+    let end = first.len() - record::HEADER_BYTES - 40;
     let mixed = [&second[..end], &first[end..]].concat();
     assert!(matches!(
-        check(7, mixed),
+        decode_and_verify(7, mixed),
         Err(SnapshotCorruption::EndMismatch { .. })
     ));
 }
@@ -118,13 +118,14 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
     };
     assert_eq!(read(&staging)?, [row, Record::End]);
     let path = dir.path().join("snap-in/5/0000000000000007");
-    let mut octets = std::fs::read(&path)?;
-    let last = octets.len() - 1;
-    octets[last] ^= 1;
-    std::fs::write(&path, &octets)?;
+    let mut encoded = std::fs::read(&path)?;
+    let last = encoded.len() - 1;
+    encoded[last] ^= 1;
+    std::fs::write(&path, &encoded)?;
     let error = read(&staging).expect_err("it is damaged");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    // A new one takes its place; a start removes all.
+    // Starting a new snapshot deletes the group's previous one. Clearing, as done at startup,
+    // deletes all.
     staging.begin(5, 8)?;
     assert!(!path.exists());
     staging.clear()?;
@@ -134,7 +135,7 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
 }
 
 /// Stages a snapshot of the given records and returns its offset index.
-fn messages(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
+fn stage_and_index(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
     let staging = Staging::new(dir);
     let mut staged = staging.begin(1, 7).expect("a file");
     let mut chunk = Bytes::from(encode(7, sent));
@@ -158,11 +159,11 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
     let record = |index, data| Record::Body {
         index,
         extents: 1,
-        octets: 700_000,
+        live_bytes: 700_000,
         data,
     };
-    // Message 1 in entry 10; message 2 in 11 and 13, of which it has a part; message 3, which is
-    // older than its entry is.
+    // The `(entry index, offset, length)` ranges of three messages. The first is in entry 10, the
+    // second in entry 11 and part of 13, and the third in entry 12.
     let extents: [&[(u64, u64, u64)]; 3] = [
         &[(10, 0, 700_000)],
         &[(11, 0, 700_000), (13, 5, 400)],
@@ -177,7 +178,7 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
         let digest = message::Digest::compute(&whole.collect::<Vec<u8>>());
         let (key, value) = crate::state::message_row(at as u128, digest, extents[at]);
         Record::Row {
-            table: crate::state::MESSAGES,
+            table: crate::state::MESSAGES_TABLE,
             key: key.into(),
             value: value.into(),
         }
@@ -199,14 +200,15 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
         sent
     };
     let bodies: Vec<_> = (10..=14).map(|index| (index, body(index))).collect();
-    let verify =
-        |bodies: &[(u64, Bytes)]| messages(dir.path(), &snapshot(bodies)).verify(&path, || false);
+    let verify = |bodies: &[(u64, Bytes)]| {
+        stage_and_index(dir.path(), &snapshot(bodies)).verify(&path, || false)
+    };
     verify(&bodies).expect("all is as it was taken");
     for at in 0..4 {
         let mut rotten = bodies.clone();
-        let mut octets = rotten[at].1.to_vec();
-        octets[100] ^= 1;
-        rotten[at].1 = octets.into();
+        let mut encoded = rotten[at].1.to_vec();
+        encoded[100] ^= 1;
+        rotten[at].1 = encoded.into();
         let refused = verify(&rotten).expect_err("it is damaged");
         assert!(matches!(refused, VerifyError::Body { .. }), "{refused}");
         let mut missing = bodies.clone();

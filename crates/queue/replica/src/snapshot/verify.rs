@@ -12,11 +12,11 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::Record;
-use super::record::{HEADER, parse};
-use crate::state::{ExpectedDigest, MESSAGES};
+use super::record::{HEADER_BYTES, parse};
+use crate::state::{ExpectedDigest, MESSAGES_TABLE};
 
-/// Bytes of bodies between indexed offsets.
-const STRIDE: u64 = 1 << 20;
+/// Minimum number of file bytes between two bodies whose offsets are indexed.
+const INDEX_STRIDE_BYTES: u64 = 1 << 20;
 
 /// Sparse offset index of an incoming snapshot file.
 #[derive(Debug, Default)]
@@ -46,13 +46,13 @@ pub enum VerifyError {
     Body {
         /// Message ID.
         message: message::Ulid,
-        /// Its first entry.
+        /// Raft index of the first log entry that holds the message's body.
         index: u64,
     },
     /// Verification was cancelled because the node is shutting down.
     #[error("this node ends")]
-    Ends,
-    /// A body that a message refers to did not come.
+    Cancelled,
+    /// The snapshot lacks a body that one of its messages refers to.
     #[error("the snapshot has no body for entry {index} of message {message}")]
     Missing {
         /// Message ID.
@@ -68,7 +68,8 @@ impl SnapshotIndex {
         let begin = std::mem::replace(&mut self.end, end);
         match record {
             Record::Row {
-                table: MESSAGES, ..
+                table: MESSAGES_TABLE,
+                ..
             } => {
                 let first = self.messages.map_or(begin, |(first, _)| first);
                 self.messages = Some((first, end));
@@ -76,7 +77,7 @@ impl SnapshotIndex {
             Record::Body { index, .. } => {
                 self.out_of_order |= self.last.is_some_and(|last| *index <= last);
                 self.last = Some(*index);
-                let due = |(_, at): &(u64, u64)| begin - at >= STRIDE;
+                let due = |(_, at): &(u64, u64)| begin - at >= INDEX_STRIDE_BYTES;
                 if self.bodies.last().is_none_or(due) {
                     self.bodies.push((*index, begin));
                 }
@@ -97,21 +98,21 @@ impl SnapshotIndex {
         let Some((from, to)) = self.messages else {
             return Ok(());
         };
-        let mut rows = Reader::open(path, from)?;
-        let mut bodies = Bodies {
-            places: self,
-            file: Reader::open(path, from)?,
-            stretch: usize::MAX,
-            held: Vec::new(),
+        let mut rows = RecordReader::open(path, from)?;
+        let mut bodies = BodyLookup {
+            index: self,
+            file: RecordReader::open(path, from)?,
+            cached_range: usize::MAX,
+            cached_bodies: Vec::new(),
         };
-        while rows.at < to {
+        while rows.offset < to {
             if is_cancelled() {
-                return Err(VerifyError::Ends);
+                return Err(VerifyError::Cancelled);
             }
             let Record::Row { table, key, value } = rows.next()? else {
                 continue;
             };
-            if table != MESSAGES {
+            if table != MESSAGES_TABLE {
                 continue;
             }
             let expected_digests = ExpectedDigest::from_row(&key, &value);
@@ -134,68 +135,70 @@ impl SnapshotIndex {
     }
 }
 
-struct Reader {
+struct RecordReader {
     file: BufReader<File>,
-    at: u64,
+    offset: u64,
 }
 
-impl Reader {
-    fn open(path: &Path, at: u64) -> io::Result<Reader> {
+impl RecordReader {
+    fn open(path: &Path, at: u64) -> io::Result<RecordReader> {
         let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
         file.seek(SeekFrom::Start(at))?;
-        Ok(Reader { file, at })
+        Ok(RecordReader { file, offset: at })
     }
 
     fn seek(&mut self, at: u64) -> io::Result<()> {
-        let by = at.wrapping_sub(self.at) as i64;
+        let by = at.wrapping_sub(self.offset) as i64;
         self.file.seek_relative(by)?;
-        self.at = at;
+        self.offset = at;
         Ok(())
     }
 
     fn next(&mut self) -> Result<Record, VerifyError> {
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         self.file.read_exact(&mut header)?;
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
         let mut payload = vec![0; length];
         self.file.read_exact(&mut payload)?;
-        self.at += (HEADER + length) as u64;
+        self.offset += (HEADER_BYTES + length) as u64;
         parse(header[0], Bytes::from(payload))
             .ok_or(VerifyError::Malformed("a record does not have this format"))
     }
 }
 
 /// Looks up bodies by entry index, caching one indexed range at a time.
-struct Bodies<'a> {
-    places: &'a SnapshotIndex,
-    file: Reader,
-    stretch: usize,
-    held: Vec<(u64, Bytes)>,
+struct BodyLookup<'a> {
+    index: &'a SnapshotIndex,
+    file: RecordReader,
+    cached_range: usize,
+    cached_bodies: Vec<(u64, Bytes)>,
 }
 
-impl Bodies<'_> {
+impl BodyLookup<'_> {
     fn get(&mut self, index: u64) -> Result<Option<Bytes>, VerifyError> {
-        let places = &self.places.bodies;
+        let places = &self.index.bodies;
         let Some(stretch) = places
             .partition_point(|(first, _)| *first <= index)
             .checked_sub(1)
         else {
             return Ok(None);
         };
-        if stretch != self.stretch {
-            self.held.clear();
-            self.stretch = stretch;
+        if stretch != self.cached_range {
+            self.cached_bodies.clear();
+            self.cached_range = stretch;
             self.file.seek(places[stretch].1)?;
             let end = places.get(stretch + 1).map_or(u64::MAX, |next| next.1);
-            while self.file.at < end {
+            while self.file.offset < end {
                 match self.file.next()? {
-                    Record::Body { index, data, .. } => self.held.push((index, data)),
+                    Record::Body { index, data, .. } => self.cached_bodies.push((index, data)),
                     Record::Row { .. } => {}
                     Record::End => break,
                 }
             }
         }
-        let at = self.held.binary_search_by_key(&index, |(index, _)| *index);
-        Ok(at.ok().map(|at| self.held[at].1.clone()))
+        let at = self
+            .cached_bodies
+            .binary_search_by_key(&index, |(index, _)| *index);
+        Ok(at.ok().map(|at| self.cached_bodies[at].1.clone()))
     }
 }

@@ -15,7 +15,7 @@ pub struct SegmentLiveData {
     /// Data bytes of the live entries. An entry holding several DSNs counts in full while any is
     /// live, because it is copied whole.
     pub bytes: u64,
-    /// Entries with a live extent.
+    /// Number of log entries in the segment whose data is still referenced.
     pub count: u64,
 }
 
@@ -43,7 +43,8 @@ impl Row for SegmentLiveData {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LiveBody {
     pub(super) location: Location,
-    /// Number of live extents. A settle entry has one for each DSN.
+    /// Number of byte ranges (extents) in the entry's data that are still referenced. A settle
+    /// entry has one for each DSN.
     pub(super) extents: u32,
     /// Total bytes of the live extents.
     pub(super) bytes: u64,
@@ -80,21 +81,21 @@ impl Row for LiveBody {
     }
 }
 
-/// The tables `loc` and `seg` of one group.
-pub(super) struct Bodies {
-    pub(super) kept: OverlayTable<u64, LiveBody>,
+/// One Raft group's body locations (table `loc`) and live data per segment (table `seg`).
+pub(super) struct BodyTracker {
+    pub(super) live_bodies: OverlayTable<u64, LiveBody>,
     /// Live data by segment. At most a few hundred entries for a full disk.
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
     changed: BTreeSet<u64>,
 }
 
-impl Bodies {
+impl BodyTracker {
     pub(super) fn new(
         kept: OverlayTable<u64, LiveBody>,
         segments: BTreeMap<u64, SegmentLiveData>,
-    ) -> Bodies {
-        Bodies {
-            kept,
+    ) -> BodyTracker {
+        BodyTracker {
+            live_bodies: kept,
             segments,
             changed: BTreeSet::new(),
         }
@@ -110,14 +111,14 @@ impl Bodies {
             .collect()
     }
 
-    fn uncount(&mut self, location: Location) {
-        self.count(location, |live| {
+    fn subtract_live_data(&mut self, location: Location) {
+        self.update_live_data(location, |live| {
             live.count = live.count.saturating_sub(1);
             live.bytes = live.bytes.saturating_sub(u64::from(location.data_len));
         });
     }
 
-    fn count(&mut self, location: Location, change: impl FnOnce(&mut SegmentLiveData)) {
+    fn update_live_data(&mut self, location: Location, change: impl FnOnce(&mut SegmentLiveData)) {
         let segment = location.segment;
         let live = self.segments.entry(segment).or_default();
         change(live);
@@ -127,9 +128,10 @@ impl Bodies {
         self.changed.insert(segment);
     }
 
-    pub(super) fn keep(&mut self, extent: Extent, location: Location) {
-        let before = self.kept.get(&extent.index).map(|kept| *kept);
-        // An entry that GC has moved meanwhile stays where it is now.
+    pub(super) fn add_extent(&mut self, extent: Extent, location: Location) {
+        let before = self.live_bodies.get(&extent.index).map(|kept| *kept);
+        // If the entry is already tracked, keep its stored location, because garbage collection may
+        // have moved it.
         let mut kept = before.unwrap_or(LiveBody {
             location,
             extents: 0,
@@ -138,39 +140,43 @@ impl Bodies {
         kept.extents += 1;
         kept.bytes += extent.length;
         if before.is_none() {
-            self.count(kept.location, |live| {
+            self.update_live_data(kept.location, |live| {
                 live.count += 1;
                 live.bytes += u64::from(kept.location.data_len);
             });
         }
-        self.kept.put(extent.index, kept);
+        self.live_bodies.put(extent.index, kept);
     }
 
-    pub(super) fn drop(&mut self, extent: Extent) {
-        let Some(mut kept) = self.kept.get(&extent.index).map(|kept| *kept) else {
+    pub(super) fn remove_extent(&mut self, extent: Extent) {
+        let Some(mut kept) = self.live_bodies.get(&extent.index).map(|kept| *kept) else {
             return;
         };
         kept.extents = kept.extents.saturating_sub(1);
         kept.bytes = kept.bytes.saturating_sub(extent.length);
         if kept.extents == 0 {
-            self.uncount(kept.location);
+            self.subtract_live_data(kept.location);
         }
         match kept.extents {
-            0 => self.kept.delete(&extent.index),
-            _ => self.kept.put(extent.index, kept),
+            0 => self.live_bodies.delete(&extent.index),
+            _ => self.live_bodies.put(extent.index, kept),
         }
     }
 
     pub(super) fn relocate(&mut self, index: u64, from: Location, to: Location) -> bool {
-        let Some(kept) = self.kept.get(&index).filter(|kept| kept.location == from) else {
+        let Some(kept) = self
+            .live_bodies
+            .get(&index)
+            .filter(|kept| kept.location == from)
+        else {
             return false;
         };
-        self.uncount(from);
-        self.count(to, |live| {
+        self.subtract_live_data(from);
+        self.update_live_data(to, |live| {
             live.count += 1;
             live.bytes += u64::from(to.data_len);
         });
-        self.kept.put(
+        self.live_bodies.put(
             index,
             LiveBody {
                 location: to,

@@ -12,7 +12,7 @@ pub(super) trait Row: Sized + Send + Sync {
     /// Decodes a value, or returns `None` if the input is invalid.
     fn read(from: &mut Reader<'_>) -> Option<Self>;
     /// Returns the approximate heap usage in bytes.
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         0
     }
 }
@@ -22,7 +22,11 @@ pub(super) fn encode(row: &impl Row) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.push(ROW_VERSION);
     row.write(&mut out);
-    debug_assert!(out.len() <= super::ROW_MAX, "a row of {} octets", out.len());
+    debug_assert!(
+        out.len() <= super::ROW_BYTES_MAX,
+        "a row of {} octets",
+        out.len()
+    );
     out
 }
 

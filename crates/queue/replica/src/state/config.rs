@@ -9,10 +9,10 @@ use queue::Table;
 use super::codec::{Reader, Row};
 use super::group::GroupState;
 
-/// Size of a part in bytes, chosen to keep rows below [`super::ROW_MAX`].
-const PART: usize = 2048;
-/// Parts that are read at once.
-const PAGE: usize = 1_000;
+/// Size of a part in bytes, chosen to keep rows below [`super::ROW_BYTES_MAX`].
+const PART_BYTES: usize = 2048;
+/// Number of config row parts read from the store at a time.
+const PAGE_SIZE: usize = 1_000;
 
 /// The kind of value in a config row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -36,7 +36,7 @@ impl ConfigRow {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ConfigKey {
     pub(super) kind: u8,
-    /// Contains no NUL; request validation ensures this.
+    /// The document key or writer name. Request validation ensures that it contains no NUL.
     pub(super) name: Arc<str>,
     pub(super) part: u16,
 }
@@ -54,13 +54,13 @@ impl Row for Part {
         Some(Part(from.rest().into()))
     }
 
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         self.0.len()
     }
 }
 
 impl GroupState {
-    /// Writes a row, or removes it.
+    /// Stores a config document or writer under `name`, or removes it if `row` is `None`.
     pub fn set_config(&mut self, kind: ConfigRow, name: &Arc<str>, row: Option<&[u8]>) {
         let key = |part| ConfigKey {
             kind: kind.key_byte(),
@@ -68,7 +68,7 @@ impl GroupState {
             part,
         };
         let mut next = 0;
-        for part in row.into_iter().flat_map(|row| row.chunks(PART)) {
+        for part in row.into_iter().flat_map(|row| row.chunks(PART_BYTES)) {
             self.config.put(key(next), Part(part.into()));
             next += 1;
         }
@@ -79,7 +79,7 @@ impl GroupState {
         }
     }
 
-    /// All rows of a kind, by name.
+    /// Returns all stored config values of one kind (documents or writers), by name.
     pub fn config(&self, kind: ConfigRow) -> BTreeMap<Arc<str>, Vec<u8>> {
         let mut rows: BTreeMap<Arc<str>, Vec<u8>> = BTreeMap::new();
         let mut from = ConfigKey {
@@ -88,8 +88,8 @@ impl GroupState {
             part: 0,
         };
         loop {
-            let page = self.config.range(Some(&from), PAGE);
-            let more = page.len() == PAGE;
+            let page = self.config.range(Some(&from), PAGE_SIZE);
+            let more = page.len() == PAGE_SIZE;
             for (key, part) in page {
                 if key.kind != kind.key_byte() {
                     return rows;

@@ -22,7 +22,7 @@ pub struct RangeDigest {
     pub digest: Digest,
     /// Cursor for the next digest. Empty at the end of a pass.
     pub next: Vec<u8>,
-    /// How many rows it covers.
+    /// Number of rows that the digest covers.
     pub rows: u32,
 }
 
@@ -39,8 +39,8 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
     };
     let limit = walk.left;
     walk.add(&codec::encode(&rows.shard()));
-    // The order is part of the format: it may only be added to, with a version of the state
-    // machine.
+    // The table order is part of the digest format. Tables may only be appended, and only with a
+    // new state machine version.
     let over = walk.hash_table(rows.messages())
         && walk.hash_table(rows.items())
         && walk.hash_table(rows.recipients())
@@ -49,7 +49,7 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
         && walk.hash_table(rows.held())
         && walk.hash_table(rows.destinations())
         && walk.hash_table(rows.finished())
-        && walk.hash_table(rows.forgets())
+        && walk.hash_table(rows.dedupe_expiries())
         && walk.hash_table(rows.uploads())
         && walk.hash_table(rows.sessions())
         && walk.hash_table(rows.timers())
@@ -96,8 +96,8 @@ impl RowHasher<'_> {
                 K::read(&mut key).filter(|_| key.0.is_empty())
             })
             .flatten();
-        // One more than wanted: the row at `after` may still be there, or the page shows that there
-        // are others.
+        // Read two extra rows: the row at the cursor may still exist, and one more shows whether
+        // the table continues.
         let page = table.range(after.as_ref(), self.left as usize + 2);
         for (key, row) in page {
             if Some(&key) == after.as_ref() {
@@ -146,8 +146,8 @@ mod tests {
         rows
     }
 
-    /// The digests of a whole pass.
-    fn pass(rows: &mut MemoryRows, limit: u32) -> (Vec<Digest>, u32) {
+    /// Returns the digests of a full pass over all rows, and the number of rows covered.
+    fn digest_all_rows(rows: &mut MemoryRows, limit: u32) -> (Vec<Digest>, u32) {
         let (mut digests, mut count, mut from) = (Vec::new(), 0, Vec::new());
         loop {
             let found = digest(rows, &from, limit);
@@ -162,16 +162,23 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_covers_every_row_once_whatever_its_steps() {
+    fn full_pass_covers_each_row_once_for_any_limit() {
         for limit in [1, 2, 7, 39, 40, 41, 1000] {
-            assert_eq!(pass(&mut rows(20), limit).1, 40, "in steps of {limit}");
+            assert_eq!(
+                digest_all_rows(&mut rows(20), limit).1,
+                40,
+                "in steps of {limit}"
+            );
         }
-        assert_eq!(pass(&mut rows(0), 7), pass(&mut rows(0), 100));
+        assert_eq!(
+            digest_all_rows(&mut rows(0), 7),
+            digest_all_rows(&mut rows(0), 100)
+        );
     }
 
     #[test]
     fn changed_row_changes_exactly_one_digest() {
-        let whole = pass(&mut rows(20), 7).0;
+        let whole = digest_all_rows(&mut rows(20), 7).0;
         for n in 0..20 {
             let mut drifted = rows(20);
             let at = LeaseSessionId(n);
@@ -179,7 +186,7 @@ mod tests {
             let mut row = LeaseSession::clone(&row);
             row.boot_id = Arc::from("c");
             drifted.sessions().put(at, row);
-            let found = pass(&mut drifted, 7).0;
+            let found = digest_all_rows(&mut drifted, 7).0;
             let differ = found.iter().zip(&whole).filter(|(a, b)| a != b).count();
             assert_eq!(differ, 1, "row {n} is in one digest");
         }

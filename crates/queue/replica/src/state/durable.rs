@@ -14,27 +14,26 @@ pub(super) struct DurableSummary {
     pub(super) segments: BTreeMap<u32, BTreeMap<u64, SegmentLiveData>>,
     /// Key prefix of each group whose rows are not stored under its own number (see
     /// [`super::import`]).
-    pub(super) slots: BTreeMap<u32, u32>,
+    pub(super) key_prefixes: BTreeMap<u32, u32>,
     /// Groups being flushed. fjall may already show newer rows for them than this summary.
     pub(super) flushing: BTreeSet<u32>,
 }
 
 impl DurableSummary {
-    /// Locks the state, ignoring poisoning. Updates are simple assignments, so a panic cannot leave
-    /// it inconsistent.
+    /// Locks the shared summary of the durable state.
     pub(super) fn lock(shared: &Mutex<DurableSummary>) -> MutexGuard<'_, DurableSummary> {
         shared.lock()
     }
 
     /// Returns the key prefix of a group's rows.
-    pub(super) fn slot(&self, group: u32) -> u32 {
-        self.slots.get(&group).copied().unwrap_or(group)
+    pub(super) fn key_prefix(&self, group: u32) -> u32 {
+        self.key_prefixes.get(&group).copied().unwrap_or(group)
     }
 
     /// Returns a replica's key prefix, if it still exists and has a durable flush.
-    pub(super) fn slot_if_here(&self, replica: u32) -> Option<u32> {
+    pub(super) fn key_prefix_if_present(&self, replica: u32) -> Option<u32> {
         let here = self.applied.contains_key(&replica);
-        here.then(|| self.slot(replica))
+        here.then(|| self.key_prefix(replica))
     }
 
     /// Returns this node's newest replica of `group` that has rows.
@@ -43,11 +42,11 @@ impl DurableSummary {
         replicas.filter(|replica| group_of(*replica) == group).max()
     }
 
-    /// The replicas that have rows, from `first` on, each with its slot.
-    pub(super) fn slots_from(&self, first: u32) -> Vec<(u32, u32)> {
+    /// Returns the ID and key prefix of each replica that has rows, starting at replica ID `first`.
+    pub(super) fn key_prefixes_from(&self, first: u32) -> Vec<(u32, u32)> {
         let replicas = self.applied.range(first..);
         replicas
-            .map(|(replica, _)| (*replica, self.slot(*replica)))
+            .map(|(replica, _)| (*replica, self.key_prefix(*replica)))
             .collect()
     }
 }

@@ -21,7 +21,7 @@ pub enum StoreError {
     /// Another process holds the store's lock.
     #[error("{0} is in use by another process: stop that one, or use another data directory")]
     InUse(PathBuf),
-    /// What was durable cannot be read any more.
+    /// Data that was durably stored can no longer be read.
     #[error(
         "the metadata in {dir} is lost ({reason}): keep the directory for inspection, remove this node from its \
          groups and start it with an empty data directory under a new node id"
@@ -43,20 +43,20 @@ impl StoreError {
             return cause;
         }
         match io_error(&error) {
-            Some(io) if is_full(io) => StoreError::NoSpace(error.to_string()),
+            Some(io) if is_disk_full(io) => StoreError::NoSpace(error.to_string()),
             _ => StoreError::Fatal(error.to_string()),
         }
     }
 
-    /// The error of opening the database at `dir`.
+    /// Classifies an error from opening the database at `dir`.
     pub(super) fn from_open_error(dir: &Path, error: fjall::Error) -> StoreError {
         match (&error, io_error(&error)) {
             (fjall::Error::Locked, _) => StoreError::InUse(dir.to_owned()),
             (fjall::Error::Poisoned, _) => StoreError::from_fjall(fjall::Error::Poisoned),
-            (_, Some(io)) if is_full(io) => StoreError::NoSpace(error.to_string()),
+            (_, Some(io)) if is_disk_full(io) => StoreError::NoSpace(error.to_string()),
             // A missing, truncated or corrupt file means data loss. Other I/O errors may be
             // transient.
-            (_, Some(io)) if !is_loss(io) => StoreError::Fatal(error.to_string()),
+            (_, Some(io)) if !indicates_data_loss(io) => StoreError::Fatal(error.to_string()),
             _ => StoreError::Lost {
                 dir: dir.to_owned(),
                 reason: error.to_string(),
@@ -64,7 +64,8 @@ impl StoreError {
         }
     }
 
-    /// A row that this program cannot read.
+    /// Returns the error for a row that cannot be decoded, because it is corrupt or was written by
+    /// a newer version.
     pub(super) fn unreadable(table: &str, group: u32, key: &[u8]) -> StoreError {
         let key: String = key.iter().map(|b| format!("{b:02x}")).collect();
         StoreError::Fatal(format!(
@@ -74,7 +75,7 @@ impl StoreError {
 
     pub(super) fn io(doing: &str, path: &Path, error: &io::Error) -> StoreError {
         let text = format!("{doing} {}: {error}", path.display());
-        match is_full(error) {
+        match is_disk_full(error) {
             true => StoreError::NoSpace(text),
             false => StoreError::Fatal(text),
         }
@@ -88,12 +89,12 @@ fn io_error(error: &fjall::Error) -> Option<&io::Error> {
     }
 }
 
-fn is_loss(error: &io::Error) -> bool {
+fn indicates_data_loss(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded

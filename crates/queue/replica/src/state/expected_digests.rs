@@ -11,7 +11,7 @@ use queue::{Extent, Message};
 use super::index::StoredBodies;
 use super::{StoreError, codec};
 
-/// Messages scanned between shutdown checks.
+/// Number of messages scanned between checks for cancellation.
 const CANCEL_CHECK_INTERVAL: usize = 4096;
 
 /// A message's body digest and the log extents that hold the body.
@@ -73,7 +73,7 @@ impl StoredBodies {
         let replicas: BTreeSet<u32> = wanted.iter().map(|(replica, _)| *replica).collect();
         let mut found = BTreeMap::<u32, Vec<ExpectedDigest>>::new();
         for replica in replicas {
-            let Some(slot) = self.slot(replica) else {
+            let Some(slot) = self.key_prefix(replica) else {
                 continue;
             };
             let rows = self.messages.prefix(slot.to_be_bytes());
@@ -97,7 +97,8 @@ impl StoredBodies {
     }
 }
 
-/// The row of a message with this digest and these extents, as a snapshot has it, for tests.
+/// Test helper that returns the encoded key and value of a message row, as stored in a snapshot.
+/// Each extent is `(entry index, offset, length)`.
 #[cfg(test)]
 pub fn message_row(
     message: u128,

@@ -1,5 +1,5 @@
-//! The rows of a group as of its last flush, for a snapshot. They are read by fjall's MVCC while
-//! flushes go on.
+//! Exports a Raft group's rows as of its last flush, for a snapshot. Reads use fjall's MVCC, so
+//! flushes can continue meanwhile.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,18 +15,18 @@ use super::keyspaces::Keyspaces;
 use super::store::{
     self, FIXED_APPLIED, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA, FIXED_SLOT, fixed_key,
 };
-use super::{Store, StoreError};
+use super::{MetadataStore, StoreError};
 
 /// A consistent view of a group's rows at one index. fjall retains overwritten versions while it
 /// exists, so do not hold it for hours.
-pub struct Export {
+pub struct SnapshotExport {
     snapshot: fjall::Snapshot,
     keyspaces: Keyspaces,
     group: u32,
-    slot: u32,
+    key_prefix: u32,
     /// Index and term of the last entry that the rows contain.
     pub applied: (u64, u64),
-    /// Membership at that index, as encoded by the driver. Empty means the initial membership.
+    /// The encoded Raft membership as of the applied index. Empty means the initial membership.
     pub conf_state: Bytes,
     /// Total bytes of live bodies.
     pub body_bytes: u64,
@@ -34,7 +34,7 @@ pub struct Export {
     pub segments: BTreeSet<u64>,
 }
 
-impl fmt::Debug for Export {
+impl fmt::Debug for SnapshotExport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Export")
             .field("group", &self.group)
@@ -43,20 +43,20 @@ impl fmt::Debug for Export {
     }
 }
 
-/// An entry whose data is referred to.
+/// A log entry in a snapshot export whose body data is still referenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExportedBody {
-    /// Raft index of the entry that brought it.
+    /// Raft index of the entry that contains the body data.
     pub index: u64,
     /// Location in this replica's log.
     pub location: Location,
-    /// Live extents.
+    /// Number of byte ranges (extents) in the entry's data that messages still refer to.
     pub extents: u32,
-    /// Total bytes of the live extents.
+    /// Total length of the byte ranges in the entry's data that messages still refer to.
     pub bytes: u64,
 }
 
-impl Store {
+impl MetadataStore {
     /// Exports a group's durable state. Pin its segments before the next flush.
     ///
     /// Returns `None` if nothing is durable yet, or during a flush, whose rows may already be
@@ -64,11 +64,11 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`StoreError`] if the group's fixed values cannot be read.
-    pub fn export(&self, group: u32) -> Result<Option<Export>, StoreError> {
+    pub fn export(&self, group: u32) -> Result<Option<SnapshotExport>, StoreError> {
         if self.is_flushing(group) {
             return Ok(None);
         }
-        let snapshot = self.database.snapshot();
+        let snapshot = self.open_database.snapshot();
         let table = &self.keyspaces.fixed;
         let get = |tag: u8| {
             let key = [&group.to_be_bytes()[..], &[tag]].concat();
@@ -82,10 +82,10 @@ impl Store {
         let conf_state = get(store::FIXED_CONF_STATE)?
             .map_or_else(Bytes::new, |value| Bytes::copy_from_slice(&value));
         let segments = self.segments_of(group);
-        Ok(Some(Export {
+        Ok(Some(SnapshotExport {
             keyspaces: self.keyspaces.clone(),
             group,
-            slot: self.slot(group),
+            key_prefix: self.key_prefix(group),
             applied,
             conf_state,
             body_bytes: segments.values().map(|live| live.bytes).sum(),
@@ -95,14 +95,14 @@ impl Store {
     }
 }
 
-impl Export {
-    /// Calls `take` with the table number, unprefixed key and value of every replicated row.
+impl SnapshotExport {
+    /// Calls `visit` with the table number, unprefixed key and value of every replicated row.
     ///
     /// # Errors
-    /// Stops at the first error from the store or `take`.
+    /// Stops at the first error from the store or `visit`.
     pub fn rows<E: From<StoreError>>(
         &self,
-        mut take: impl FnMut(u8, &[u8], &[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(u8, &[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         for guard in self
             .snapshot
@@ -111,35 +111,35 @@ impl Export {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let local = [FIXED_SLOT, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA];
             if fixed_key(&key).is_some_and(|(_, tag)| !local.contains(&tag)) {
-                take(0, &key[4..], &value)?;
+                visit(0, &key[4..], &value)?;
             }
         }
         for (number, table) in self.keyspaces.replicated() {
-            for guard in self.snapshot.prefix(table, self.slot.to_be_bytes()) {
+            for guard in self.snapshot.prefix(table, self.key_prefix.to_be_bytes()) {
                 let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-                take(number, &key[4..], &value)?;
+                visit(number, &key[4..], &value)?;
             }
         }
         Ok(())
     }
 
-    /// Calls `take` for every live body in index order, which is roughly log order.
+    /// Calls `visit` for every live body in index order, which is roughly log order.
     ///
     /// # Errors
-    /// Stops at the first error from the store or `take`.
+    /// Stops at the first error from the store or `visit`.
     pub fn bodies<E: From<StoreError>>(
         &self,
-        mut take: impl FnMut(ExportedBody) -> Result<(), E>,
+        mut visit: impl FnMut(ExportedBody) -> Result<(), E>,
     ) -> Result<(), E> {
-        for guard in self
-            .snapshot
-            .prefix(&self.keyspaces.kept, self.slot.to_be_bytes())
-        {
+        for guard in self.snapshot.prefix(
+            &self.keyspaces.body_locations,
+            self.key_prefix.to_be_bytes(),
+        ) {
             let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let row = key::parse::<u64>(&bytes).zip(codec::decode::<LiveBody>(&value));
             let (index, kept) =
                 row.ok_or_else(|| StoreError::unreadable("bodies", self.group, &bytes))?;
-            take(ExportedBody {
+            visit(ExportedBody {
                 index,
                 location: kept.location,
                 extents: kept.extents,

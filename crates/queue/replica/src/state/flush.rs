@@ -12,7 +12,7 @@ use super::group::FixedValues;
 use super::key;
 use super::keyspaces::Keyspaces;
 use super::store;
-use super::table::Frozen;
+use super::table::FrozenLayer;
 
 /// One group's changes, frozen for a flush.
 pub(super) struct FrozenGroup {
@@ -20,14 +20,14 @@ pub(super) struct FrozenGroup {
     /// Key prefix of the group's rows.
     pub(super) slot: u32,
     pub(super) fixed: FixedValues,
-    pub(super) layers: Vec<(Keyspace, Arc<dyn Frozen>)>,
+    pub(super) layers: Vec<(Keyspace, Arc<dyn FrozenLayer>)>,
     pub(super) changed_segments: Vec<(u64, Option<SegmentLiveData>)>,
-    /// Live data of all the group's segments, for [`super::Store::segments_live`].
+    /// Live data of all the group's segments, for [`super::MetadataStore::segments_live`].
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
 
-/// Frozen overlays, ready to be written by a helper thread. Dropped without [`Flush::run`] it is
-/// lost: close the store then, as after an error.
+/// A set of in-memory changes, frozen and ready to be written by a helper thread. If it is dropped
+/// without [`Flush::run`], the changes are lost and the store must be closed, as after an error.
 #[must_use]
 pub struct Flush {
     pub(super) database: Database,
@@ -35,28 +35,28 @@ pub struct Flush {
     pub(super) groups: Vec<FrozenGroup>,
 }
 
-/// A flush that is durable; hand it to [`super::Store::finish_flush`].
+/// The result of a durable flush. Pass it to [`super::MetadataStore::finish_flush`].
 #[must_use]
 #[derive(Debug)]
 pub struct CompletedFlush {
     pub(super) groups: Vec<(u32, u64, BTreeMap<u64, SegmentLiveData>)>,
-    /// Rows written and deleted.
+    /// Number of rows that the flush wrote or deleted.
     pub rows: usize,
 }
 
 impl Flush {
-    /// Encodes, writes and syncs; takes milliseconds, or longer when fjall stalls. Nothing is
-    /// visible before it is durable.
+    /// Encodes, writes and fsyncs the frozen changes. Takes milliseconds, or longer when fjall
+    /// stalls. Nothing is visible before it is durable.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] or [`StoreError::Fatal`]; either way the store is of no use any more
-    /// (fjall refuses writes after a failed one) and must be closed.
+    /// Returns [`StoreError::NoSpace`] or [`StoreError::Fatal`]. In both cases the store must be
+    /// closed, because fjall rejects all writes after a failed one.
     pub fn run(self) -> Result<CompletedFlush, StoreError> {
         let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
         let mut rows = 0;
         // Write the applied index first: startup recognizes a flush by it (see `journal`).
         for frozen in &self.groups {
-            rows += frozen.encode_rest(&self.keyspaces, &mut batch);
+            rows += frozen.encode_fixed_and_segments(&self.keyspaces, &mut batch);
             for (keyspace, layer) in &frozen.layers {
                 rows += layer.encode(frozen.slot, keyspace, &mut batch);
             }
@@ -72,7 +72,11 @@ impl Flush {
 }
 
 impl FrozenGroup {
-    fn encode_rest(&self, keyspaces: &Keyspaces, batch: &mut OwnedWriteBatch) -> usize {
+    fn encode_fixed_and_segments(
+        &self,
+        keyspaces: &Keyspaces,
+        batch: &mut OwnedWriteBatch,
+    ) -> usize {
         let fixed = store::encode_fixed(self.group, &self.fixed, &keyspaces.fixed, batch);
         for (segment, live) in &self.changed_segments {
             let key = key::prefixed(self.slot, segment);

@@ -1,4 +1,4 @@
-//! One group's rows, as `apply` and the driver see them.
+//! The state rows of one Raft group, as used by the state machine and the state thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,27 +6,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 use message::{Destination, Ulid};
 use queue::{
-    DestinationCounts, DueKey, Extent, Finished, ForgetKey, InFlight, Item, ItemId, LeaseSession,
-    LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, Rows, ShardState, Table,
-    TimerKey, Upload,
+    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, Extent, InFlight, Item, ItemId,
+    LeaseSession, LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,
+    ShardState, Table, TimerKey, Upload,
 };
 use wal::Location;
 
 use super::StoreError;
-use super::bodies::{Bodies, SegmentLiveData};
+use super::bodies::{BodyTracker, SegmentLiveData};
 use super::config::{ConfigKey, Part};
 use super::flush::FrozenGroup;
 use super::keyspaces::Keyspaces;
-use super::shared::Shared;
+use super::shared::SharedTableState;
 use super::table::{Kinship, OverlayTable};
 
-/// A group's singleton values, always held in memory.
+/// A Raft group's single-value state, such as its applied index and membership. Always held in
+/// memory.
 #[derive(Clone, Default, Debug)]
 pub(super) struct FixedValues {
     pub(super) applied: (u64, u64),
     pub(super) conf_state: Bytes,
     pub(super) blob: Bytes,
-    /// Whether `blob` changed since the last freeze. It can be large, so it is written only then.
+    /// Whether `blob`, the control group's encoded state, changed since the last flush started. It
+    /// can be large, so it is written only if it changed.
     pub(super) blob_changed: bool,
     pub(super) shard: ShardState,
 }
@@ -37,9 +39,9 @@ pub struct GroupState {
     group: u32,
     /// Key prefix of the group's rows: the group number, until a snapshot replaces them.
     slot: u32,
-    shared: Arc<Shared>,
+    shared: Arc<SharedTableState>,
     fixed: FixedValues,
-    /// Whether `fixed` changed since the last freeze.
+    /// Whether `fixed` changed since the last flush started.
     changed: bool,
     /// A flush of this group is under way.
     flushing: bool,
@@ -50,16 +52,16 @@ pub struct GroupState {
     inflight: OverlayTable<(LeaseSessionId, ItemId), InFlight>,
     held: OverlayTable<ItemId, ()>,
     destinations: OverlayTable<Destination, DestinationCounts>,
-    finished: OverlayTable<Ulid, Finished>,
-    forgets: OverlayTable<ForgetKey, ()>,
+    finished: OverlayTable<Ulid, DedupeRecord>,
+    forgets: OverlayTable<DedupeExpiryKey, ()>,
     uploads: OverlayTable<Ulid, Upload>,
     sessions: OverlayTable<LeaseSessionId, LeaseSession>,
     timers: OverlayTable<TimerKey, ()>,
     pub(super) records: OverlayTable<Bytes, Record>,
     record_expiries: OverlayTable<(RecordExpiry, Bytes), ()>,
-    /// Used only by the control group.
+    /// Config documents and their writers. Used only by the control group.
     pub(super) config: OverlayTable<ConfigKey, Part>,
-    bodies: Bodies,
+    bodies: BodyTracker,
 }
 
 impl GroupState {
@@ -69,7 +71,7 @@ impl GroupState {
         fixed: FixedValues,
         segments: BTreeMap<u64, SegmentLiveData>,
     ) -> GroupState {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedTableState::default());
         /// Creates one table. This is a macro because each table has different types.
         macro_rules! table {
             ($keyspace:ident, $kinship:ident) => {
@@ -98,7 +100,7 @@ impl GroupState {
             records: table!(records, None),
             record_expiries: table!(record_expiries, None),
             config: table!(config, None),
-            bodies: Bodies::new(table!(kept, Indexed), segments),
+            bodies: BodyTracker::new(table!(body_locations, Indexed), segments),
             group,
             slot,
             shared,
@@ -119,7 +121,7 @@ impl GroupState {
     }
 
     /// Records the last applied entry. Call this after every entry, including empty ones, and
-    /// before the next [`super::Store::freeze`].
+    /// before the next [`super::MetadataStore::freeze`].
     pub fn set_applied(&mut self, index: u64, term: u64) {
         debug_assert!(
             index >= self.fixed.applied.0,
@@ -142,13 +144,13 @@ impl GroupState {
     }
 
     /// Returns the control group's encoded state, or empty if none is set.
-    pub fn blob(&self) -> Bytes {
+    pub fn control_state(&self) -> Bytes {
         self.fixed.blob.clone()
     }
 
     /// Sets the control group's encoded state. Every flush after a change rewrites it in full, so
     /// keep it to a few hundred KiB.
-    pub fn set_blob(&mut self, blob: Bytes) {
+    pub fn set_control_state(&mut self, blob: Bytes) {
         self.fixed.blob = blob;
         self.fixed.blob_changed = true;
         self.changed = true;
@@ -156,17 +158,22 @@ impl GroupState {
 
     /// Returns the location of the entry at `index`, if any of its data is live.
     pub fn locate(&self, index: u64) -> Option<Location> {
-        self.bodies.kept.get(&index).map(|kept| kept.location)
+        self.bodies
+            .live_bodies
+            .get(&index)
+            .map(|kept| kept.location)
     }
 
-    /// Handles `Effect::BodyKept` for the entry at `extent.index`, which is stored at `location`.
-    pub fn body_kept(&mut self, extent: Extent, location: Location) {
-        self.bodies.keep(extent, location);
+    /// Records that a byte range of the log entry at `extent.index`, stored at `location`, holds a
+    /// live message body. Called for `Effect::BodyKept`.
+    pub fn add_body_extent(&mut self, extent: Extent, location: Location) {
+        self.bodies.add_extent(extent, location);
     }
 
-    /// Handles `Effect::BodyDropped`.
-    pub fn body_dropped(&mut self, extent: Extent) {
-        self.bodies.drop(extent);
+    /// Records that a byte range of a log entry no longer holds a live message body. Called for
+    /// `Effect::BodyDropped`.
+    pub fn remove_body_extent(&mut self, extent: Extent) {
+        self.bodies.remove_extent(extent);
     }
 
     /// Updates a body's location after a garbage collection copy. Returns `false` if the body was
@@ -178,14 +185,14 @@ impl GroupState {
 
     /// Returns up to `limit` entries with live bodies, starting at `index`, for garbage collection.
     pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
-        let rows = self.bodies.kept.range(Some(&index), limit);
+        let rows = self.bodies.live_bodies.range(Some(&index), limit);
         rows.into_iter()
             .map(|(index, kept)| (index, kept.location))
             .collect()
     }
 
     /// Returns this group's live data per segment as of the last applied entry. For the durable
-    /// values, see [`super::Store::segments_live`].
+    /// values, see [`super::MetadataStore::segments_live`].
     pub fn segments(&self) -> &BTreeMap<u64, SegmentLiveData> {
         &self.bodies.segments
     }
@@ -196,8 +203,8 @@ impl GroupState {
         self.shared.error()
     }
 
-    /// Estimate of the overlay's memory, bytes (compare the sum over the groups with
-    /// [`super::FLUSH_BYTES`]).
+    /// Returns the estimated memory use in bytes of this group's unflushed changes and cached
+    /// reads. Compare the sum over all groups with [`super::FLUSH_BYTES`].
     pub fn overlay_bytes(&self) -> usize {
         self.messages.bytes()
             + self.items.bytes()
@@ -214,7 +221,7 @@ impl GroupState {
             + self.records.bytes()
             + self.record_expiries.bytes()
             + self.config.bytes()
-            + self.bodies.kept.bytes()
+            + self.bodies.live_bodies.bytes()
     }
 
     /// Whether a flush of this group is under way.
@@ -222,8 +229,8 @@ impl GroupState {
         self.flushing
     }
 
-    /// Freezes the overlay for a flush. Returns `None` if nothing changed or the group has a read
-    /// error.
+    /// Freezes the in-memory changes (the overlay) for a flush. Returns `None` if nothing changed
+    /// or the group has a read error.
     pub(super) fn freeze(&mut self) -> Option<FrozenGroup> {
         if self.shared.error().is_some() {
             return None;
@@ -249,7 +256,7 @@ impl GroupState {
             self.records.freeze(applied),
             self.record_expiries.freeze(applied),
             self.config.freeze(applied),
-            self.bodies.kept.freeze(applied),
+            self.bodies.live_bodies.freeze(applied),
         ];
         self.shared.clear_new_messages();
         (self.changed, self.flushing) = (false, true);
@@ -282,28 +289,28 @@ impl GroupState {
         self.records.drop_read_cache();
         self.record_expiries.drop_read_cache();
         self.config.drop_read_cache();
-        self.bodies.kept.drop_read_cache();
+        self.bodies.live_bodies.drop_read_cache();
     }
 
-    /// Drops the frozen overlays once they are durable.
-    pub(super) fn thaw(&mut self) {
+    /// Drops the in-memory changes that were frozen for a flush, once the flush is durable.
+    pub(super) fn drop_frozen(&mut self) {
         self.flushing = false;
-        self.messages.thaw();
-        self.items.thaw();
-        self.recipients.thaw();
-        self.due.thaw();
-        self.inflight.thaw();
-        self.held.thaw();
-        self.destinations.thaw();
-        self.finished.thaw();
-        self.forgets.thaw();
-        self.uploads.thaw();
-        self.sessions.thaw();
-        self.timers.thaw();
-        self.records.thaw();
-        self.record_expiries.thaw();
-        self.config.thaw();
-        self.bodies.kept.thaw();
+        self.messages.drop_frozen();
+        self.items.drop_frozen();
+        self.recipients.drop_frozen();
+        self.due.drop_frozen();
+        self.inflight.drop_frozen();
+        self.held.drop_frozen();
+        self.destinations.drop_frozen();
+        self.finished.drop_frozen();
+        self.forgets.drop_frozen();
+        self.uploads.drop_frozen();
+        self.sessions.drop_frozen();
+        self.timers.drop_frozen();
+        self.records.drop_frozen();
+        self.record_expiries.drop_frozen();
+        self.config.drop_frozen();
+        self.bodies.live_bodies.drop_frozen();
     }
 }
 
@@ -336,10 +343,10 @@ impl Rows for GroupState {
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
         &mut self.destinations
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished> {
+    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
         &mut self.finished
     }
-    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()> {
+    fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
         &mut self.forgets
     }
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {

@@ -23,51 +23,53 @@ use super::store::read_applied;
 use super::store::{
     FIXED_APPLIED, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA, FIXED_SLOT, fixed_key,
 };
-use super::{Store, StoreError};
+use super::{MetadataStore, StoreError};
 
 /// Bytes of rows per batch. Blocks other writers for a few milliseconds.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Rows that are removed in one batch.
-const CLEAN_ROWS: usize = 2048;
+/// Number of obsolete rows deleted per write batch.
+const DELETE_BATCH_ROWS: usize = 2048;
 
-/// Flag bit of slots created by a snapshot. It keeps them distinct from initial slots, which are
-/// replica numbers (see [`queue::control::log_group`]).
+/// Bit that is set in each key prefix (slot) allocated for a snapshot import. Keeps these distinct
+/// from initial key prefixes, which are replica numbers (see [`queue::control::log_group`]).
 const SNAPSHOT_SLOT_FLAG: u32 = 1 << 31;
 
-/// Bit position of the epoch in a snapshot slot. The epoch counts the group's snapshots across all
-/// its replicas on this node. The low 16 bits hold the group.
+/// Bit position of the epoch in a key prefix (slot) allocated for a snapshot import. The epoch
+/// counts the group's snapshots across all its replicas on this node. The low 16 bits hold the
+/// group number.
 const EPOCH_SHIFT: u32 = 16;
 
-/// See [`EPOCH_SHIFT`].
+/// Largest snapshot epoch in a key prefix, also used as its bit mask. See [`EPOCH_SHIFT`].
 const EPOCH_MAX: u32 = 0x7fff;
 
 /// Starts snapshot imports. Usable from any thread.
 #[derive(Clone)]
-pub struct Importer {
+pub struct SnapshotImporter {
     database: Database,
     keyspaces: Keyspaces,
 }
 
-/// An import under way. Dropped without [`Import::switch`] it leaves garbage, which the next
-/// [`Cleaner`] removes.
-pub struct Import {
-    importer: Importer,
+/// A snapshot import in progress. If it is dropped without [`SnapshotImport::switch`], it leaves
+/// garbage rows that the next [`StaleRowCleaner`] run deletes.
+pub struct SnapshotImport {
+    importer: SnapshotImporter,
     group: u32,
-    old: u32,
-    new: u32,
+    old_prefix: u32,
+    new_prefix: u32,
     batch: OwnedWriteBatch,
     batch_bytes: usize,
     fixed: Vec<(Vec<u8>, Vec<u8>)>,
     segments: BTreeMap<u64, SegmentLiveData>,
 }
 
-/// The rows of a group were replaced, durably. To be given to [`Store::finish_import`].
+/// The result of durably replacing a group's rows with a snapshot. Pass it to
+/// [`MetadataStore::finish_import`].
 #[must_use]
 #[derive(Debug)]
 pub struct CompletedImport {
     pub(super) group: u32,
-    pub(super) slot: u32,
+    pub(super) key_prefix: u32,
     pub(super) index: u64,
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
@@ -79,19 +81,20 @@ impl CompletedImport {
     }
 }
 
-/// Removes the rows of slots marked as garbage.
-pub struct Cleaner {
-    importer: Importer,
+/// Deletes the rows under key prefixes marked as garbage, which are left by abandoned or superseded
+/// snapshot imports.
+pub struct StaleRowCleaner {
+    importer: SnapshotImporter,
     stop: Arc<AtomicBool>,
     /// Keys of the garbage markers.
-    marks: Vec<fjall::UserKey>,
+    garbage_markers: Vec<fjall::UserKey>,
 }
 
-impl Store {
+impl MetadataStore {
     /// Returns a handle for starting snapshot imports.
-    pub fn importer(&self) -> Importer {
-        Importer {
-            database: self.database.clone(),
+    pub fn importer(&self) -> SnapshotImporter {
+        SnapshotImporter {
+            database: self.open_database.clone(),
             keyspaces: self.keyspaces.clone(),
         }
     }
@@ -101,7 +104,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError`] if the value cannot be read.
-    pub fn installed(&self, group: u32) -> Result<Option<(u64, u64)>, StoreError> {
+    pub fn installed_snapshot(&self, group: u32) -> Result<Option<(u64, u64)>, StoreError> {
         let key = tagged_key(group, FIXED_INSTALLED);
         let value = self
             .keyspaces
@@ -122,12 +125,13 @@ fn garbage_marker_key(group: u32, slot: u32) -> Vec<u8> {
     [&tagged_key(group, FIXED_GARBAGE)[..], &slot.to_be_bytes()].concat()
 }
 
-impl Importer {
-    /// Begins to replace the rows of a group, of which no flush may be under way until it ends.
+impl SnapshotImporter {
+    /// Starts replacing a group's rows with a snapshot. The group must not be flushed until the
+    /// import ends.
     ///
     /// # Errors
-    /// [`StoreError`].
-    pub fn begin(&self, group: u32) -> Result<Import, StoreError> {
+    /// Returns [`StoreError`] if the store cannot be read or written.
+    pub fn begin(&self, group: u32) -> Result<SnapshotImport, StoreError> {
         let table = &self.keyspaces.fixed;
         let mut old = group;
         let mut highest = 0;
@@ -152,18 +156,18 @@ impl Importer {
                 highest = highest.max(slot >> EPOCH_SHIFT & EPOCH_MAX);
             }
         }
-        // The epoch wraps after 32,767 snapshots of one group on one disk. The old slots are long
-        // gone by then.
+        // The epoch wraps after 32,767 snapshots of one group on one disk. Rows under the old key
+        // prefixes are deleted long before then.
         let epoch = (highest + 1) & EPOCH_MAX;
         let new = SNAPSHOT_SLOT_FLAG | epoch.max(1) << EPOCH_SHIFT | group_of(group);
         let mut batch = self.batch().durability(Some(PersistMode::SyncAll));
         batch.insert(table, garbage_marker_key(group, new), []);
         batch.commit().map_err(StoreError::from_fjall)?;
-        Ok(Import {
+        Ok(SnapshotImport {
             importer: self.clone(),
             group,
-            old,
-            new,
+            old_prefix: old,
+            new_prefix: new,
             batch: self.batch(),
             batch_bytes: 0,
             fixed: Vec::new(),
@@ -176,8 +180,8 @@ impl Importer {
     }
 }
 
-impl Import {
-    /// Adds a replicated row from [`super::Export::rows`].
+impl SnapshotImport {
+    /// Adds a replicated row from [`super::SnapshotExport::rows`].
     ///
     /// # Errors
     /// [`StoreError`], including [`StoreError::Fatal`] for an unknown table.
@@ -194,10 +198,10 @@ impl Import {
                 self.group
             )));
         };
-        let key = [&self.new.to_be_bytes()[..], key].concat();
+        let key = [&self.new_prefix.to_be_bytes()[..], key].concat();
         self.batch_bytes += key.len() + value.len();
         self.batch.insert(keyspace, key, value);
-        self.commit_if_long()
+        self.commit_if_batch_full()
     }
 
     /// Adds a live body with its location in the local log.
@@ -220,13 +224,14 @@ impl Import {
             extents,
             bytes,
         });
-        let key = key::prefixed(self.new, &index);
+        let key = key::prefixed(self.new_prefix, &index);
         self.batch_bytes += key.len() + row.len();
-        self.batch.insert(&self.importer.keyspaces.kept, key, row);
-        self.commit_if_long()
+        self.batch
+            .insert(&self.importer.keyspaces.body_locations, key, row);
+        self.commit_if_batch_full()
     }
 
-    fn commit_if_long(&mut self) -> Result<(), StoreError> {
+    fn commit_if_batch_full(&mut self) -> Result<(), StoreError> {
         if self.batch_bytes < BATCH_BYTES {
             return Ok(());
         }
@@ -256,7 +261,7 @@ impl Import {
             )));
         }
         for (segment, live) in &self.segments {
-            let key = key::prefixed(self.new, segment);
+            let key = key::prefixed(self.new_prefix, segment);
             self.batch
                 .insert(&self.importer.keyspaces.segments, key, codec::encode(live));
         }
@@ -273,7 +278,8 @@ impl Import {
         for guard in table.prefix(prefix) {
             let key = guard.key().map_err(StoreError::from_fjall)?;
             let local = [FIXED_GARBAGE, FIXED_SLOT, FIXED_INSTALLED, FIXED_REPLICA];
-            // A key may stand in a batch only once.
+            // Do not remove keys that are inserted below, because a key may appear only once in a
+            // batch.
             let stays = fixed_key(&key).is_some_and(|(_, tag)| local.contains(&tag));
             if !stays && !new.contains_key(&key[..]) {
                 batch.remove(&table, key);
@@ -286,27 +292,30 @@ impl Import {
         put_number(&mut installed, applied.0);
         put_number(&mut installed, applied.1);
         batch.insert(&table, tagged_key(self.group, FIXED_INSTALLED), installed);
-        let slot = self.new.to_be_bytes();
+        let slot = self.new_prefix.to_be_bytes();
         batch.insert(&table, tagged_key(self.group, FIXED_SLOT), slot);
-        batch.remove(&table, garbage_marker_key(self.group, self.new));
-        batch.insert(&table, garbage_marker_key(self.group, self.old), []);
+        batch.remove(&table, garbage_marker_key(self.group, self.new_prefix));
+        batch.insert(&table, garbage_marker_key(self.group, self.old_prefix), []);
         batch.commit().map_err(StoreError::from_fjall)?;
         Ok(CompletedImport {
             group: self.group,
-            slot: self.new,
+            key_prefix: self.new_prefix,
             index: applied.0,
             segments: std::mem::take(&mut self.segments),
         })
     }
 }
 
-impl Cleaner {
+impl StaleRowCleaner {
     /// Creates a cleaner for the current garbage. No import may be in progress. `stop` cancels it
     /// between batches.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn new(store: &Store, stop: Arc<AtomicBool>) -> Result<Cleaner, StoreError> {
+    pub fn new(
+        store: &MetadataStore,
+        stop: Arc<AtomicBool>,
+    ) -> Result<StaleRowCleaner, StoreError> {
         let of = store.importer();
         let mut marks = Vec::new();
         for guard in of.keyspaces.fixed.iter() {
@@ -315,10 +324,10 @@ impl Cleaner {
                 marks.push(key);
             }
         }
-        Ok(Cleaner {
+        Ok(StaleRowCleaner {
             importer: of,
             stop,
-            marks,
+            garbage_markers: marks,
         })
     }
 
@@ -329,7 +338,7 @@ impl Cleaner {
     /// [`StoreError`], after which the store is unusable.
     pub fn run(self) -> Result<(), StoreError> {
         let fixed = &self.importer.keyspaces.fixed;
-        for mark in &self.marks {
+        for mark in &self.garbage_markers {
             let Some(slot) = mark[5..].first_chunk::<4>() else {
                 return Err(StoreError::unreadable("fixed", 0, mark));
             };
@@ -346,14 +355,14 @@ impl Cleaner {
     fn remove(&self, slot: [u8; 4]) -> Result<bool, StoreError> {
         let keyspaces = &self.importer.keyspaces;
         let replicated = keyspaces.replicated().map(|(_, table)| table);
-        let local = [&keyspaces.kept, &keyspaces.segments];
+        let local = [&keyspaces.body_locations, &keyspaces.segments];
         for table in replicated.into_iter().chain(local) {
             let mut from = slot.to_vec();
             loop {
                 let mut batch = self.importer.batch();
                 // Resume after the last batch, to avoid rescanning its tombstones.
                 let end = (u32::from_be_bytes(slot) + 1).to_be_bytes().to_vec();
-                for guard in table.range(from.clone()..end).take(CLEAN_ROWS) {
+                for guard in table.range(from.clone()..end).take(DELETE_BATCH_ROWS) {
                     let key = guard.key().map_err(StoreError::from_fjall)?;
                     from = key.to_vec();
                     batch.remove(table, key);

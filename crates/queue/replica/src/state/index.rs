@@ -26,10 +26,11 @@ pub trait BodyIndex: Send + Sync {
     /// rows.
     fn replica_of(&self, group: u32) -> Option<u32>;
 
-    /// At most `limit` rows (replica, index, place) of all replicas, from `from` on, in order.
+    /// Returns up to `limit` `(replica, entry index, location)` rows across all replicas, in order,
+    /// starting at `from`.
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// Fails if the store cannot be read.
     fn rows(&self, from: (u32, u64), limit: usize)
     -> Result<Vec<(u32, u64, Location)>, StoreError>;
 }
@@ -41,27 +42,28 @@ pub trait BodyIndex: Send + Sync {
 /// Slots that belong to no replica are staged or garbage, and are ignored.
 #[derive(Clone)]
 pub struct StoredBodies {
-    pub(super) kept: Keyspace,
+    pub(super) locations: Keyspace,
     pub(super) messages: Keyspace,
     pub(super) durable: Arc<Mutex<DurableSummary>>,
 }
 
 impl StoredBodies {
-    pub(super) fn slot(&self, replica: u32) -> Option<u32> {
-        DurableSummary::lock(&self.durable).slot_if_here(replica)
+    pub(super) fn key_prefix(&self, replica: u32) -> Option<u32> {
+        DurableSummary::lock(&self.durable).key_prefix_if_present(replica)
     }
 }
 
 impl BodyIndex for StoredBodies {
     fn locate(&self, replica: u32, index: u64) -> Result<Option<Location>, StoreError> {
         loop {
-            let Some(slot) = self.slot(replica) else {
+            let Some(slot) = self.key_prefix(replica) else {
                 return Ok(None);
             };
             let key = key::prefixed(slot, &index);
-            let value = self.kept.get(&key).map_err(StoreError::from_fjall)?;
-            if self.slot(replica) != Some(slot) {
-                // A snapshot was installed during the read, so the old slot's rows may be gone.
+            let value = self.locations.get(&key).map_err(StoreError::from_fjall)?;
+            if self.key_prefix(replica) != Some(slot) {
+                // A snapshot was installed during the read, so the rows under the old key prefix
+                // may be gone. Retry.
                 continue;
             }
             let Some(value) = value else {
@@ -69,7 +71,7 @@ impl BodyIndex for StoredBodies {
             };
             return codec::decode::<LiveBody>(&value)
                 .map(|kept| Some(kept.location))
-                .ok_or_else(|| StoreError::unreadable(self.kept.name(), replica, &key));
+                .ok_or_else(|| StoreError::unreadable(self.locations.name(), replica, &key));
         }
     }
 
@@ -82,17 +84,19 @@ impl BodyIndex for StoredBodies {
         from: (u32, u64),
         limit: usize,
     ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
-        // Iterate per replica: callers page by replica, and slots are not in replica order.
-        let slots = DurableSummary::lock(&self.durable).slots_from(from.0);
+        // Iterate per replica, because callers page by replica and key prefixes are not in replica
+        // order.
+        let slots = DurableSummary::lock(&self.durable).key_prefixes_from(from.0);
         let mut rows = Vec::new();
         for (replica, slot) in slots {
             let first = if replica == from.0 { from.1 } else { 0 };
             let range = key::prefixed(slot, &first)..=key::prefixed(slot, &u64::MAX);
-            for guard in self.kept.range(range).take(limit - rows.len()) {
+            for guard in self.locations.range(range).take(limit - rows.len()) {
                 let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
                 let row = key::parse::<u64>(&bytes).zip(codec::decode::<LiveBody>(&value));
-                let (index, kept) =
-                    row.ok_or_else(|| StoreError::unreadable(self.kept.name(), replica, &bytes))?;
+                let (index, kept) = row.ok_or_else(|| {
+                    StoreError::unreadable(self.locations.name(), replica, &bytes)
+                })?;
                 rows.push((replica, index, kept.location));
             }
             if rows.len() >= limit {

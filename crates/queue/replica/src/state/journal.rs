@@ -32,7 +32,7 @@ const CLEAR: u8 = 4;
 
 /// Unit of the `stat` block count in bytes. POSIX leaves it unspecified; Linux uses 512 on every
 /// file system.
-const BLOCK: u64 = 512;
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Why the journals cannot be used or repaired.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,9 +85,9 @@ pub(super) fn check_journal(
     let mut at = 0;
     while let Some(tag) = bytes.get(at) {
         let rest = &bytes[at..];
-        let length = match batch(rest) {
-            Batch::Whole(length) if *tag == START => length,
-            _ if rest.iter().all(|octet| *octet == 0) => return Ok(()),
+        let length = match classify_batch(rest) {
+            BatchStatus::Whole(length) if *tag == START => length,
+            _ if rest.iter().all(|byte| *byte == 0) => return Ok(()),
             _ if active && may_be_torn(rest) => return Ok(()),
             _ => return Err(JournalError::DurableBatchDamaged { at }),
         };
@@ -109,16 +109,16 @@ pub(super) fn check_journal(
 }
 
 /// Returns whether the invalid batch at the start of `bytes`, in the active journal, may be a torn
-/// write. See the module documentation.
+/// write. It cannot be one if later valid batches prove that it was synced.
 fn may_be_torn(bytes: &[u8]) -> bool {
     let mut synced = is_flush(bytes);
     let mut at = 1;
     while at < bytes.len() {
         // Most of a journal is preallocated space, so check the tag first.
-        let found = (bytes[at] == START).then(|| batch(&bytes[at..]));
+        let found = (bytes[at] == START).then(|| classify_batch(&bytes[at..]));
         match found {
-            Some(Batch::Whole(_)) if synced => return false,
-            Some(Batch::Whole(length)) => {
+            Some(BatchStatus::Whole(_)) if synced => return false,
+            Some(BatchStatus::Whole(length)) => {
                 synced = is_flush(&bytes[at..at + length]);
                 at += length;
             }
@@ -150,7 +150,7 @@ pub(super) struct JournalTruncation {
 ///
 /// # Errors
 /// The outer error means the file could not be read or written.
-pub(super) fn cut_torn_batch(
+pub(super) fn truncate_torn_batch(
     dir: &Path,
 ) -> Result<Result<JournalTruncation, JournalError>, StoreError> {
     let Some((_, path)) = journals(dir)?.pop_last() else {
@@ -189,11 +189,11 @@ pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if entry.path().extension().is_some_and(|e| e == "jnl") {
-            // One that was deleted meanwhile takes nothing.
+            // A journal that was deleted in the meantime uses no space.
             blocks += entry.metadata().map_or(0, |m| m.blocks());
         }
     }
-    Ok(blocks * BLOCK)
+    Ok(blocks * STAT_BLOCK_BYTES)
 }
 
 /// Syncs all files under `dir` and drops their cached pages. After a failed sync, pages are marked
@@ -242,9 +242,9 @@ fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
 fn valid_prefix_len(bytes: &[u8]) -> Result<usize, JournalError> {
     let mut whole = 0;
     while bytes.get(whole) == Some(&START) {
-        match batch(&bytes[whole..]) {
-            Batch::Whole(length) => whole += length,
-            Batch::Broken | Batch::Torn => return Ok(whole),
+        match classify_batch(&bytes[whole..]) {
+            BatchStatus::Whole(length) => whole += length,
+            BatchStatus::Broken | BatchStatus::Torn => return Ok(whole),
         }
     }
     Err(JournalError::NothingTorn)
@@ -252,16 +252,16 @@ fn valid_prefix_len(bytes: &[u8]) -> Result<usize, JournalError> {
 
 /// Returns the start offsets of the valid batches.
 #[cfg(test)]
-pub(super) fn starts(bytes: &[u8]) -> Vec<usize> {
+pub(super) fn batch_offsets(bytes: &[u8]) -> Vec<usize> {
     let (mut starts, mut at) = (Vec::new(), 0);
-    while let Some(Batch::Whole(length)) = bytes.get(at..).map(batch) {
+    while let Some(BatchStatus::Whole(length)) = bytes.get(at..).map(classify_batch) {
         starts.push(at);
         at += length;
     }
     starts
 }
 
-enum Batch {
+enum BatchStatus {
     /// A valid batch, with its length.
     Whole(usize),
     /// The batch has an end marker but its content is corrupt.
@@ -271,12 +271,12 @@ enum Batch {
 }
 
 /// Classifies the batch at the start of `bytes`.
-fn batch(bytes: &[u8]) -> Batch {
-    parse_batch(bytes).unwrap_or(Batch::Torn)
+fn classify_batch(bytes: &[u8]) -> BatchStatus {
+    parse_batch(bytes).unwrap_or(BatchStatus::Torn)
 }
 
 /// Parses one batch. Returns `None` if it is incomplete.
-fn parse_batch(bytes: &[u8]) -> Option<Batch> {
+fn parse_batch(bytes: &[u8]) -> Option<BatchStatus> {
     let count = u32::from_le_bytes(*bytes.get(1..)?.first_chunk()?);
     let (mut at, mut seen) = (START_LENGTH, 0_u32);
     loop {
@@ -291,9 +291,9 @@ fn parse_batch(bytes: &[u8]) -> Option<Batch> {
                 let items = &bytes[START_LENGTH..at];
                 let whole = right && xxh3_64(items) == checksum;
                 return Some(if whole {
-                    Batch::Whole(length)
+                    BatchStatus::Whole(length)
                 } else {
-                    Batch::Broken
+                    BatchStatus::Broken
                 });
             }
             _ => return None,
@@ -308,7 +308,7 @@ const START_LENGTH: usize = 1 + 4 + 8;
 /// Length of a clear entry: tag and keyspace.
 const CLEAR_LENGTH: usize = 1 + 8;
 
-/// Length of a fixed-value key: group number and tag.
+/// Length in bytes of a key in the `fixed` table of per-group values: group number and tag.
 const FIXED_KEY_LENGTH: usize = 4 + 1;
 
 /// Length of an item header: tag, kind, compression, keyspace, key length, value length and stored

@@ -1,7 +1,7 @@
 //! Order-preserving on-disk key encoding.
 
 use message::{Destination, Ulid};
-use queue::{DueKey, ForgetKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp};
+use queue::{DedupeExpiryKey, DueKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp};
 
 use super::codec::Reader;
 use super::config::ConfigKey;
@@ -18,7 +18,7 @@ pub(super) trait Key: Ord + Clone + Send + Sync {
     fn owner(&self) -> Option<Ulid> {
         None
     }
-    /// The Raft index, for the table of bodies.
+    /// Returns the Raft index, for the body location table, which is keyed by it.
     fn index(&self) -> Option<u64> {
         None
     }
@@ -115,8 +115,8 @@ impl Key for RecipientId {
     }
 }
 
-/// Request validation keeps NUL out of both strings, so a NUL terminates each and shorter strings
-/// sort first.
+/// Request validation ensures that the class and destination contain no NUL. Each is therefore
+/// NUL-terminated, and shorter strings sort first.
 impl Key for DueKey {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.minute.to_be_bytes());
@@ -181,20 +181,20 @@ impl Key for TimerKey {
     }
 }
 
-impl Key for ForgetKey {
+impl Key for DedupeExpiryKey {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.at.0.to_be_bytes());
         self.message.write(out);
     }
-    fn read(from: &mut Reader<'_>) -> Option<ForgetKey> {
-        Some(ForgetKey {
+    fn read(from: &mut Reader<'_>) -> Option<DedupeExpiryKey> {
+        Some(DedupeExpiryKey {
             at: Timestamp(number(from)?),
             message: Ulid::read(from)?,
         })
     }
 }
 
-/// Always the last part of a key, so it needs no terminator.
+/// A destination is always the last part of a key, so it needs no terminator.
 impl Key for Destination {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.as_str().as_bytes());

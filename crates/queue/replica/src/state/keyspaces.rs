@@ -2,7 +2,7 @@
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 
-/// The tables.
+/// The tables of the metadata database, each a fjall keyspace.
 #[derive(Clone)]
 pub(super) struct Keyspaces {
     pub(super) messages: Keyspace,
@@ -23,21 +23,22 @@ pub(super) struct Keyspaces {
     pub(super) record_expiries: Keyspace,
     /// Documents of the control group.
     pub(super) config: Keyspace,
-    /// Body locations; local.
-    pub(super) kept: Keyspace,
+    /// Location of each live body in the local log. Not replicated.
+    pub(super) body_locations: Keyspace,
     /// Live bytes per segment. Not replicated.
     pub(super) segments: Keyspace,
-    /// Applied index, ConfState, shard row, blob.
+    /// Single values per Raft group: the applied index, the Raft membership, the shard state and
+    /// the control group's state.
     pub(super) fixed: Keyspace,
 }
 
 impl Keyspaces {
-    /// The tables whose rows are the same on all replicas, with the numbers by which snapshots name
-    /// them: these never change, and a new table gets a new one. The small values (`fixed`) are
-    /// table 0.
+    /// Returns the tables that are identical on all replicas, each with the number that identifies
+    /// it in snapshots. Numbers never change, and a new table gets a new number. The per-group
+    /// single values (`fixed`) are table 0.
     pub(super) fn replicated(&self) -> [(u8, &Keyspace); 15] {
         [
-            (MESSAGES, &self.messages),
+            (MESSAGES_TABLE, &self.messages),
             (2, &self.items),
             (3, &self.recipients),
             (4, &self.due),
@@ -57,7 +58,7 @@ impl Keyspaces {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Keyspace> {
         let replicated = self.replicated().map(|(_, table)| table);
-        let local = [&self.kept, &self.segments, &self.fixed];
+        let local = [&self.body_locations, &self.segments, &self.fixed];
         replicated.into_iter().chain(local)
     }
 
@@ -78,7 +79,7 @@ impl Keyspaces {
             sessions: open("sessions")?,
             timers: open("timers")?,
             config: open("config")?,
-            kept: open("bodies")?,
+            body_locations: open("bodies")?,
             segments: open("segments")?,
             fixed: open("fixed")?,
             records: open("records")?,
@@ -88,4 +89,4 @@ impl Keyspaces {
 }
 
 /// Number of the table of messages in snapshots.
-pub const MESSAGES: u8 = 1;
+pub const MESSAGES_TABLE: u8 = 1;

@@ -8,7 +8,7 @@
 //! freezes all groups' overlays and runs [`Flush::run`] on a helper thread. It writes **one** batch
 //! with each group's rows *and* applied index, synced before it becomes visible. The Raft log is
 //! the write-ahead log: after a crash, entries are reapplied from `applied + 1`, and the log is
-//! truncated only up to [`Store::durable_applied`].
+//! truncated only up to [`MetadataStore::durable_applied`].
 //!
 //! This design saves I/O. Most mail is delivered within one flush window, and a row that is
 //! inserted and deleted between two freezes needs no journal entry, memtable entry or tombstone if
@@ -20,18 +20,18 @@
 //! # Memory bounds
 //! Memory does not grow with queued mail. The overlay holds one window, and fjall holds its block
 //! cache ([`BLOCK_CACHE_BYTES`]) and memtables ([`MEMTABLE_BYTES`] per table, because the
-//! database-wide cap has no effect in fjall 3.1). Rows stay below [`ROW_MAX`].
+//! database-wide cap has no effect in fjall 3.1). Rows stay below [`ROW_BYTES_MAX`].
 //!
 //! # Snapshots
-//! [`Export`] reads the last durable flush through MVCC, without blocking writes. [`Import`] writes
-//! another replica's rows under a separate key prefix (a *slot*), and one batch then makes them the
-//! group's.
+//! [`SnapshotExport`] reads the last durable flush through MVCC, without blocking writes.
+//! [`SnapshotImport`] writes another replica's rows under a separate key prefix (a *slot*), and one
+//! batch then makes them the group's.
 //!
 //! # Disk failures
 //!
-//! `Rows` is infallible, because `apply` is. On a read error, the error is
-//! recorded ([`GroupState::error`]), defaults are returned and the group is never flushed again.
-//! The caller must stop the replica node before responding to any request. A full disk yields
+//! `Rows` is infallible, because `apply` is. On a read error, the error is recorded
+//! ([`GroupState::error`]), defaults are returned and the group is never flushed again. The caller
+//! must stop the replica node before responding to any request. A full disk yields
 //! [`StoreError::NoSpace`], including when a fjall background thread hits it ([`poison_cause`]):
 //! close the store, wait and reopen it, and Raft replays the log.
 
@@ -52,11 +52,11 @@ mod key;
 mod keyspaces;
 mod poison;
 mod record_scan;
+mod replica_removal;
 mod rows;
 mod shared;
 mod store;
 mod stored;
-mod sweep;
 mod table;
 
 #[cfg(test)]
@@ -69,31 +69,31 @@ pub use error::StoreError;
 pub use expected_digests::ExpectedDigest;
 #[cfg(test)]
 pub use expected_digests::message_row;
-pub use export::{Export, ExportedBody};
+pub use export::{ExportedBody, SnapshotExport};
 pub use flush::{CompletedFlush, Flush};
 pub use group::GroupState;
-pub use import::{Cleaner, CompletedImport, Import, Importer};
+pub use import::{CompletedImport, SnapshotImport, SnapshotImporter, StaleRowCleaner};
 pub use index::{BodyIndex, StoredBodies};
-pub use keyspaces::MESSAGES;
+pub use keyspaces::MESSAGES_TABLE;
 pub use poison::{note_fjall_error, poison_cause};
 pub use record_scan::{RecordPage, RecordScan};
-pub use store::{Store, StoreConfig};
-pub use sweep::Sweep;
+pub use replica_removal::ReplicaRowDeletion;
+pub use store::{MetadataStore, StoreConfig};
 
 use std::time::Duration;
 
-/// How long rows stay in memory only. A crash replays at most about this much of the log, and mail
-/// that is settled sooner costs no disk at all.
+/// Interval between flushes of in-memory rows to disk. Recovery after a crash replays about this
+/// much of the log at most, and mail that is settled sooner is never written to the metadata store.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Overlay size in bytes that triggers a flush. Peak usage, including the frozen overlays, is twice
-/// this.
+/// Size in bytes of the unflushed in-memory rows that triggers a flush. Peak usage, including the
+/// rows being flushed, is twice this.
 pub const FLUSH_BYTES: usize = 32 * 1024 * 1024;
 
-/// fjall's block cache, bytes.
+/// Size of fjall's block cache in bytes.
 pub const BLOCK_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// A table's memtable, bytes: eighteen tables together stay near 72 MiB.
+/// Size of each table's memtable in bytes. The 18 tables together use about 72 MiB.
 pub const MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Journal size in bytes at which fjall flushes its memtables. Bounds the data read at startup.
@@ -102,4 +102,4 @@ pub const JOURNAL_BYTES: u64 = 128 * 1024 * 1024;
 /// Maximum row size in bytes. A 4 KiB journal page lost in a power failure reads as zeros; with
 /// smaller rows it always covers an entry header, so the corruption is detected. Rows are usually
 /// below 1 KiB.
-pub const ROW_MAX: usize = 4000;
+pub const ROW_BYTES_MAX: usize = 4000;

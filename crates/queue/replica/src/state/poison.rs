@@ -14,7 +14,7 @@ use super::StoreError;
 
 /// Prefixes of the log messages that fjall 3.1 emits when it poisons a database. Unrecognized
 /// causes are treated as fatal.
-const POISONING: [&str; 4] = [
+const POISON_MESSAGE_PREFIXES: [&str; 4] = [
     "Worker #",
     "persist failed",
     "flush failed",
@@ -24,16 +24,18 @@ const POISONING: [&str; 4] = [
 /// ENOSPC and EDQUOT in the `Debug` form of an I/O error.
 const NO_SPACE: [&str; 2] = ["kind: StorageFull", "kind: QuotaExceeded"];
 
-static CAUSE: Cause = Cause(Mutex::new(None));
+static CAUSE: PoisonCause = PoisonCause(Mutex::new(None));
 
-/// The first fatal failure, or else the latest lack of space.
+/// Why fjall poisoned a database: the first fatal error, or else the latest out-of-space error.
 #[derive(Default)]
-struct Cause(Mutex<Option<StoreError>>);
+struct PoisonCause(Mutex<Option<StoreError>>);
 
-impl Cause {
+impl PoisonCause {
     fn note(&self, message: &str) {
         let mut cause = self.0.lock();
-        let poisons = POISONING.iter().any(|start| message.starts_with(start));
+        let poisons = POISON_MESSAGE_PREFIXES
+            .iter()
+            .any(|start| message.starts_with(start));
         if poisons && !matches!(*cause, Some(StoreError::Fatal(_))) {
             *cause = Some(match NO_SPACE.iter().any(|kind| message.contains(kind)) {
                 true => StoreError::NoSpace(message.to_owned()),
@@ -70,9 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_and_a_full_quota_are_a_lack_of_space() {
+    fn enospc_and_edquot_are_reported_as_no_space() {
         for errno in [Errno::NOSPC, Errno::DQUOT] {
-            let cause = Cause::default();
+            let cause = PoisonCause::default();
             cause.note("Invalid batch: insufficient length");
             assert!(cause.get().is_none(), "a torn batch poisons nothing");
             cause.note(&crash(errno));
@@ -82,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_hides_no_other_failure() {
-        let cause = Cause::default();
+        let cause = PoisonCause::default();
         for errno in [Errno::NOSPC, Errno::IO, Errno::NOSPC] {
             cause.note(&crash(errno));
         }

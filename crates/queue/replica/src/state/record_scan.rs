@@ -9,35 +9,38 @@ use fjall::Readable;
 use proto::limits::RECORD_KEY_MAX;
 use queue::Record;
 
-use super::{GroupState, Store, StoreError, codec, key};
+use super::{GroupState, MetadataStore, StoreError, codec, key};
 
-/// Rows of one page. The largest records then stay below the size of a gRPC message.
+/// Maximum rows per page. Keeps a page of the largest records below the gRPC message size limit.
 const PAGE_ROWS_MAX: usize = 1_000;
 
-const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < proto::limits::MESSAGE_BYTES_MAX);
+const _: () = assert!(PAGE_ROWS_MAX * super::ROW_BYTES_MAX < proto::limits::MESSAGE_BYTES_MAX);
 
-/// A page that is not read yet. Later entries and flushes do not change it.
+/// A prepared read of one page of records. It sees a consistent view that later log entries and
+/// flushes do not change.
 pub struct RecordScan {
     group: u32,
     limit: usize,
-    /// Rows from the overlays. `None` hides a stored row.
-    newer: BTreeMap<Bytes, Option<Arc<Record>>>,
-    /// Upper bound of the page, set if the overlays hold more rows than were copied.
-    cut: Option<Bytes>,
-    /// `None` if the range is empty.
+    /// Rows copied from the unflushed in-memory changes. `None` marks a deletion, which hides the
+    /// stored row.
+    unflushed: BTreeMap<Bytes, Option<Arc<Record>>>,
+    /// Last key of the page, set if the in-memory changes hold more rows than were copied.
+    upper_bound: Option<Bytes>,
+    /// Iterator over the rows on disk. `None` if the key range is empty.
     stored: Option<fjall::Iter>,
 }
 
 /// Records in key order, including expired ones that are not removed yet.
 #[derive(PartialEq, Debug)]
 pub struct RecordPage {
-    /// May be empty before the end.
+    /// The page's keys and records. May be empty even if more pages follow.
     pub rows: Vec<(Bytes, Arc<Record>)>,
-    /// The page covers the keys up to and including this one; `None`: all remaining keys.
+    /// The last key that this page covers, after which the next page starts. `None` if this is the
+    /// last page.
     pub next: Option<Bytes>,
 }
 
-impl Store {
+impl MetadataStore {
     /// Prepares to read at most `limit` records (0: a full page) with `prefix` whose keys sort
     /// after `after`.
     pub fn scan_records(
@@ -53,8 +56,8 @@ impl Store {
                 0 => PAGE_ROWS_MAX,
                 limit => limit.min(PAGE_ROWS_MAX),
             },
-            newer: BTreeMap::new(),
-            cut: None,
+            unflushed: BTreeMap::new(),
+            upper_bound: None,
             stored: None,
         };
         let first = Bytes::from([after, &[0]].concat().max(prefix.to_vec()));
@@ -67,15 +70,15 @@ impl Store {
         for layer in table.frozen.as_deref().into_iter().chain([&*overlay]) {
             let slots = layer.range::<Bytes, _>(first.clone()..=last.clone());
             for (count, (key, slot)) in (1..=PAGE_ROWS_MAX).zip(slots) {
-                scan.newer.insert(key.clone(), slot.row.clone());
+                scan.unflushed.insert(key.clone(), slot.row.clone());
                 if count == PAGE_ROWS_MAX {
-                    (last, scan.cut) = (key.clone(), Some(key.clone()));
+                    (last, scan.upper_bound) = (key.clone(), Some(key.clone()));
                 }
             }
         }
-        scan.newer.retain(|key, _| *key <= last);
+        scan.unflushed.retain(|key, _| *key <= last);
         let range = key::prefixed(table.group, &first)..=key::prefixed(table.group, &last);
-        scan.stored = Some(self.database.snapshot().range(&table.keyspace, range));
+        scan.stored = Some(self.open_database.snapshot().range(&table.keyspace, range));
         scan
     }
 }
@@ -92,21 +95,21 @@ impl RecordScan {
             let row = key::parse::<Bytes>(&bytes).zip(codec::decode::<Record>(&value));
             let (key, record) =
                 row.ok_or_else(|| StoreError::unreadable("records", self.group, &bytes))?;
-            if !self.newer.contains_key(&key) {
+            if !self.unflushed.contains_key(&key) {
                 rows.push((key, Arc::new(record)));
             }
             if rows.len() == self.limit {
                 break;
             }
         }
-        let newer = self.newer.into_iter();
+        let newer = self.unflushed.into_iter();
         rows.extend(newer.filter_map(|(key, row)| Some((key, row?))));
         rows.sort_by(|a, b| a.0.cmp(&b.0));
         rows.truncate(self.limit);
         let next = rows
             .get(self.limit - 1)
             .map(|(key, _)| key.clone())
-            .or(self.cut);
+            .or(self.upper_bound);
         Ok(RecordPage { rows, next })
     }
 }

@@ -9,7 +9,7 @@ mod record;
 
 use ::message::{Digest, Ulid};
 use queue::{
-    DestinationCounts, Extent, Finished, InFlight, LeaseSession, LeaseToken, MessageOutcome,
+    DedupeRecord, DestinationCounts, Extent, InFlight, LeaseSession, LeaseToken, MessageOutcome,
     ShardState, Timestamp, Upload,
 };
 
@@ -20,7 +20,7 @@ fn put_time(out: &mut Vec<u8>, at: Timestamp) {
     put_number(out, at.0);
 }
 
-fn time(from: &mut Reader<'_>) -> Option<Timestamp> {
+fn read_time(from: &mut Reader<'_>) -> Option<Timestamp> {
     from.number().map(Timestamp)
 }
 
@@ -33,7 +33,7 @@ fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl FnOnce(&mut Vec
 }
 
 /// Decodes an optional value. The outer `None` means the input is invalid.
-fn option<T>(
+fn read_option<T>(
     from: &mut Reader<'_>,
     read: impl FnOnce(&mut Reader<'_>) -> Option<T>,
 ) -> Option<Option<T>> {
@@ -52,7 +52,7 @@ fn put_extents(out: &mut Vec<u8>, extents: &[Extent]) {
     }
 }
 
-fn extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
+fn read_extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
     let count = from.number_u32()?;
     let extent = |_| {
         Some(Extent {
@@ -64,7 +64,7 @@ fn extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
     (0..count).map(extent).collect()
 }
 
-fn put_ending(out: &mut Vec<u8>, ending: MessageOutcome) {
+fn put_outcome(out: &mut Vec<u8>, ending: MessageOutcome) {
     out.push(match ending {
         MessageOutcome::Delivered => 0,
         MessageOutcome::Failed => 1,
@@ -72,7 +72,7 @@ fn put_ending(out: &mut Vec<u8>, ending: MessageOutcome) {
     });
 }
 
-fn ending(from: &mut Reader<'_>) -> Option<MessageOutcome> {
+fn read_outcome(from: &mut Reader<'_>) -> Option<MessageOutcome> {
     match from.byte()? {
         0 => Some(MessageOutcome::Delivered),
         1 => Some(MessageOutcome::Failed),
@@ -90,7 +90,7 @@ impl Row for InFlight {
     fn read(from: &mut Reader<'_>) -> Option<InFlight> {
         Some(InFlight {
             token: LeaseToken(from.number()?),
-            deadline: time(from)?,
+            deadline: read_time(from)?,
         })
     }
 }
@@ -111,18 +111,18 @@ impl Row for DestinationCounts {
     }
 }
 
-impl Row for Finished {
+impl Row for DedupeRecord {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.digest.0);
         put_time(out, self.expires_at);
-        put_ending(out, self.ending);
+        put_outcome(out, self.outcome);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Finished> {
-        Some(Finished {
+    fn read(from: &mut Reader<'_>) -> Option<DedupeRecord> {
+        Some(DedupeRecord {
             digest: Digest(from.fixed()?),
-            expires_at: time(from)?,
-            ending: ending(from)?,
+            expires_at: read_time(from)?,
+            outcome: read_outcome(from)?,
         })
     }
 }
@@ -131,18 +131,18 @@ impl Row for Upload {
     fn write(&self, out: &mut Vec<u8>) {
         put_extents(out, &self.chunks);
         put_number(out, self.bytes);
-        put_time(out, self.last);
+        put_time(out, self.last_chunk_at);
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Upload> {
         Some(Upload {
-            chunks: extents(from)?,
+            chunks: read_extents(from)?,
             bytes: from.number()?,
-            last: time(from)?,
+            last_chunk_at: read_time(from)?,
         })
     }
 
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         self.chunks.len() * 24
     }
 }
@@ -161,12 +161,12 @@ impl Row for LeaseSession {
             node: from.text()?,
             incarnation: from.fixed()?,
             boot_id: from.text()?,
-            opened: time(from)?,
+            opened: read_time(from)?,
             sequence: from.number()?,
         })
     }
 
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         128
     }
 }
@@ -186,9 +186,9 @@ impl Row for ShardState {
         for n in [time.0, messages, bytes, upload_bytes, waiting, leased, held] {
             put_number(out, n);
         }
-        out.extend_from_slice(&self.sweep_from.to_bytes());
-        put_time(out, self.sweep_at);
-        put_time(out, self.forget_from);
+        out.extend_from_slice(&self.dedupe_cleanup_from.to_bytes());
+        put_time(out, self.dedupe_cleanup_at);
+        put_time(out, self.dedupe_expiry_from);
         put_number(out, u64::from(self.version));
         if self.records > 0 || self.next_record_expiry.is_some() {
             put_number(out, self.records);
@@ -198,23 +198,23 @@ impl Row for ShardState {
 
     fn read(from: &mut Reader<'_>) -> Option<ShardState> {
         let mut state = ShardState {
-            time: time(from)?,
+            time: read_time(from)?,
             messages: from.number()?,
             bytes: from.number()?,
             upload_bytes: from.number()?,
             waiting: from.number()?,
             leased: from.number()?,
             held: from.number()?,
-            sweep_from: Ulid::from_bytes(from.fixed()?),
-            sweep_at: time(from)?,
-            forget_from: time(from)?,
+            dedupe_cleanup_from: Ulid::from_bytes(from.fixed()?),
+            dedupe_cleanup_at: read_time(from)?,
+            dedupe_expiry_from: read_time(from)?,
             version: from.number_u32()?,
             records: 0,
             next_record_expiry: None,
         };
         if !from.is_at_end() {
             state.records = from.number()?;
-            state.next_record_expiry = option(from, record::expiry)?;
+            state.next_record_expiry = read_option(from, record::read_expiry)?;
         }
         Some(state)
     }

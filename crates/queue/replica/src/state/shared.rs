@@ -23,23 +23,24 @@ impl Hasher for UlidHasher {
         self.0 = (n as u64) ^ (n >> 64) as u64;
     }
     fn finish(&self) -> u64 {
-        // The set takes its tag from the highest bits, the bucket from the lowest.
+        // Mix the bits, because the hash set takes its tag from the highest bits and its bucket
+        // from the lowest.
         self.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
     }
 }
 
-/// What the tables of a group share.
+/// State shared by all tables of one Raft group.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedTableState {
     /// The first read error, after which the group's rows are unreliable.
     error: Mutex<Option<StoreError>>,
-    /// Messages found absent from all layers since the last freeze. None of their rows can be in a
-    /// lower layer, since a message's rows exist only while it does.
-    born: Mutex<HashSet<Ulid, BuildHasherDefault<UlidHasher>>>,
+    /// Messages that were found absent from memory and disk since the last flush started. A
+    /// message's rows exist only while it does, so lookups of them can skip the disk.
+    new_messages: Mutex<HashSet<Ulid, BuildHasherDefault<UlidHasher>>>,
 }
 
-impl Shared {
-    pub(super) fn fail(&self, error: StoreError) {
+impl SharedTableState {
+    pub(super) fn record_error(&self, error: StoreError) {
         let mut first = self.error.lock();
         if first.is_none() {
             tracing::error!(%error, "cannot read the metadata store");
@@ -52,14 +53,14 @@ impl Shared {
     }
 
     pub(super) fn is_new_message(&self, message: &Ulid) -> bool {
-        self.born.lock().contains(message)
+        self.new_messages.lock().contains(message)
     }
 
     pub(super) fn mark_new_message(&self, message: Ulid) {
-        self.born.lock().insert(message);
+        self.new_messages.lock().insert(message);
     }
 
     pub(super) fn clear_new_messages(&self) {
-        self.born.lock().clear();
+        self.new_messages.lock().clear();
     }
 }

@@ -15,11 +15,12 @@ use super::flush::{CompletedFlush, Flush};
 use super::group::{FixedValues, GroupState};
 use super::index::StoredBodies;
 use super::keyspaces::Keyspaces;
-use super::sweep::Sweep;
+use super::replica_removal::ReplicaRowDeletion;
 use super::{BLOCK_CACHE_BYTES, JOURNAL_BYTES, MEMTABLE_BYTES, StoreError, journal, key};
 
-/// Size of a blob part in bytes, chosen to keep values below [`super::ROW_MAX`].
-const BLOB_PART: usize = 2048;
+/// Size in bytes of each part that the control group's state is split into, chosen to keep values
+/// below [`super::ROW_BYTES_MAX`].
+const BLOB_PART_BYTES: usize = 2048;
 
 /// Number of fjall background threads for memtable flushes and compaction.
 const WORKERS: usize = 2;
@@ -43,14 +44,14 @@ impl Default for StoreConfig {
 }
 
 /// The metadata of all replicas on this node.
-pub struct Store {
+pub struct MetadataStore {
     dir: PathBuf,
-    pub(super) database: Database,
+    pub(super) open_database: Database,
     pub(super) keyspaces: Keyspaces,
     durable: Arc<Mutex<DurableSummary>>,
 }
 
-impl Store {
+impl MetadataStore {
     /// Opens or creates `<dir>/meta`, recovering exactly the last complete flush. The caller must
     /// compare each group's applied index with the first index of its log. A gap means durable
     /// metadata was lost and must be treated as [`StoreError::Lost`].
@@ -59,7 +60,7 @@ impl Store {
     /// [`StoreError::InUse`]; [`StoreError::NoSpace`] (retry later); [`StoreError::Lost`] if
     /// durable data is unreadable (a torn last batch is instead truncated and replayed by Raft);
     /// otherwise [`StoreError::Fatal`].
-    pub fn open(dir: &Path, config: StoreConfig) -> Result<Store, StoreError> {
+    pub fn open(dir: &Path, config: StoreConfig) -> Result<MetadataStore, StoreError> {
         let dir = dir.join("meta");
         let lost = |reason| StoreError::Lost {
             dir: dir.clone(),
@@ -70,9 +71,9 @@ impl Store {
             // Check before opening, because fjall silently discards what it cannot read.
             journal::check(&dir)?.map_err(|error| lost(error.to_string()))?;
         }
-        let database = match database(&dir, &config) {
+        let open_database = match database(&dir, &config) {
             Err(fjall::Error::JournalRecovery(problem)) => {
-                let cut = journal::cut_torn_batch(&dir)?
+                let cut = journal::truncate_torn_batch(&dir)?
                     .map_err(|reason| lost(format!("{problem}; {reason}")))?;
                 tracing::warn!(journal = %cut.path.display(), octets = cut.bytes,
                     "cut a torn batch off the metadata journal; Raft replays what it held");
@@ -80,12 +81,13 @@ impl Store {
             }
             other => other,
         };
-        let database = database.map_err(|error| StoreError::from_open_error(&dir, error))?;
-        let keyspaces = Keyspaces::open(&database, config.memtable_bytes)
+        let open_database =
+            open_database.map_err(|error| StoreError::from_open_error(&dir, error))?;
+        let keyspaces = Keyspaces::open(&open_database, config.memtable_bytes)
             .map_err(|error| StoreError::from_open_error(&dir, error))?;
-        let store = Store {
+        let store = MetadataStore {
             dir,
-            database,
+            open_database,
             keyspaces,
             durable: Arc::default(),
         };
@@ -95,20 +97,20 @@ impl Store {
 
     /// Returns a task, for a helper thread, that deletes a removed replica's rows. The replica
     /// stops holding segments immediately. Do not call this while its rows are being flushed.
-    pub fn sweep(&self, replica: u32) -> Sweep {
+    pub fn delete_replica_rows(&self, replica: u32) -> ReplicaRowDeletion {
         let mut durable = self.durable();
         durable.applied.remove(&replica);
         durable.segments.remove(&replica);
-        let slot = durable.slots.remove(&replica).unwrap_or(replica);
-        Sweep {
-            database: self.database.clone(),
+        let slot = durable.key_prefixes.remove(&replica).unwrap_or(replica);
+        ReplicaRowDeletion {
+            database: self.open_database.clone(),
             keyspaces: self.keyspaces.clone(),
             replica,
-            slot,
+            key_prefix: slot,
         }
     }
 
-    /// The groups that have rows here.
+    /// Returns the groups that have rows in this store.
     pub fn groups(&self) -> BTreeSet<u32> {
         self.durable().applied.keys().copied().collect()
     }
@@ -126,7 +128,7 @@ impl Store {
             .get(&group)
             .cloned()
             .unwrap_or_default();
-        let slot = self.slot(group);
+        let slot = self.key_prefix(group);
         Ok(GroupState::new(
             (group, slot),
             &self.keyspaces,
@@ -136,8 +138,8 @@ impl Store {
     }
 
     /// Returns the key prefix of a group's rows.
-    pub(super) fn slot(&self, group: u32) -> u32 {
-        self.durable().slot(group)
+    pub(super) fn key_prefix(&self, group: u32) -> u32 {
+        self.durable().key_prefix(group)
     }
 
     pub(super) fn is_flushing(&self, group: u32) -> bool {
@@ -151,10 +153,12 @@ impl Store {
     }
 
     /// Records that a snapshot durably replaced a group's rows. The caller must drop the old state
-    /// and call [`Store::group`] again.
+    /// and call [`MetadataStore::group`] again.
     pub fn finish_import(&self, switched: super::CompletedImport) {
         let mut durable = self.durable();
-        durable.slots.insert(switched.group, switched.slot);
+        durable
+            .key_prefixes
+            .insert(switched.group, switched.key_prefix);
         durable.applied.insert(switched.group, switched.index);
         durable.segments.insert(switched.group, switched.segments);
     }
@@ -176,15 +180,15 @@ impl Store {
             .collect();
         let frozen = groups.iter().map(|group| group.group);
         self.durable().flushing.extend(frozen);
-        let (database, keyspaces) = (self.database.clone(), self.keyspaces.clone());
+        let (open_database, keyspaces) = (self.open_database.clone(), self.keyspaces.clone());
         (!groups.is_empty()).then_some(Flush {
-            database,
+            database: open_database,
             keyspaces,
             groups,
         })
     }
 
-    /// Completes a flush: drops the frozen overlays and advances the durable state.
+    /// Completes a flush: drops the flushed rows from memory and advances the durable state.
     pub fn finish_flush<'a>(
         &self,
         flushed: CompletedFlush,
@@ -201,23 +205,23 @@ impl Store {
         groups
             .into_iter()
             .filter(|group| done.contains(&group.group()))
-            .for_each(GroupState::thaw);
+            .for_each(GroupState::drop_frozen);
     }
 
-    /// The index up to which a group's rows would survive a crash: its log may be truncated up to
-    /// here. 0: none.
+    /// Returns the last applied index that would survive a crash, or 0 if there is none. The
+    /// group's log may be truncated up to this index.
     pub fn durable_applied(&self, group: u32) -> u64 {
         self.durable().applied.get(&group).copied().unwrap_or(0)
     }
 
-    /// [`Store::durable_applied`] of every replica that has rows.
+    /// [`MetadataStore::durable_applied`] of every replica that has rows.
     pub fn all_applied(&self) -> BTreeMap<u32, u64> {
         self.durable().applied.clone()
     }
 
     /// Returns the live data per segment across all groups, as of each group's last flush. A
-    /// segment not listed has no live data up to [`Store::durable_applied`], but may hold later
-    /// entries.
+    /// segment not listed has no live data up to [`MetadataStore::durable_applied`], but may hold
+    /// later entries.
     pub fn segments_live(&self) -> BTreeMap<u64, SegmentLiveData> {
         let mut sum: BTreeMap<u64, SegmentLiveData> = BTreeMap::new();
         for (segment, live) in self.durable().segments.values().flatten() {
@@ -231,7 +235,7 @@ impl Store {
     /// Returns a body location index for use by other threads.
     pub fn bodies(&self) -> StoredBodies {
         StoredBodies {
-            kept: self.keyspaces.kept.clone(),
+            locations: self.keyspaces.body_locations.clone(),
             messages: self.keyspaces.messages.clone(),
             durable: self.durable.clone(),
         }
@@ -268,17 +272,24 @@ impl Store {
                         .ok_or_else(|| StoreError::unreadable("fixed", replica, &key))?;
                     durable.applied.insert(replica, index);
                 }
-                // Include removed replicas, whose rows the sweep must find.
+                // Include removed replicas, because their key prefix is needed to delete their
+                // rows.
                 Some((replica, FIXED_SLOT)) => {
                     let slot = value.first_chunk().map(|slot| u32::from_be_bytes(*slot));
                     let slot =
                         slot.ok_or_else(|| StoreError::unreadable("fixed", replica, &key))?;
-                    durable.slots.insert(replica, slot);
+                    durable.key_prefixes.insert(replica, slot);
                 }
                 _ => {}
             }
         }
-        let slot_of = |replica: &u32| durable.slots.get(replica).copied().unwrap_or(*replica);
+        let slot_of = |replica: &u32| {
+            durable
+                .key_prefixes
+                .get(replica)
+                .copied()
+                .unwrap_or(*replica)
+        };
         let replicas = durable.applied.keys();
         let of: BTreeMap<u32, u32> = replicas
             .map(|replica| (slot_of(replica), *replica))
@@ -304,7 +315,8 @@ impl Store {
     }
 }
 
-/// The compression of journals is off, so that [`journal`] can check them, and rows are small.
+/// Opens the fjall database. Journal compression is off so that [`journal`] can check the journals,
+/// and because rows are small.
 fn database(dir: &Path, config: &StoreConfig) -> fjall::Result<Database> {
     Database::builder(dir)
         .cache_size(config.block_cache_bytes)
@@ -317,14 +329,14 @@ fn database(dir: &Path, config: &StoreConfig) -> fjall::Result<Database> {
 pub(super) const FIXED_APPLIED: u8 = b'a';
 const FIXED_BLOB: u8 = b'b';
 pub(super) const FIXED_CONF_STATE: u8 = b'c';
-/// Local: a replica that this node has or had.
+/// Key tag of the marker for a replica that this node has or once had. Not replicated.
 pub(super) const FIXED_REPLICA: u8 = b'r';
 const FIXED_SHARD: u8 = b's';
-/// Local tag: the key prefix of the group's rows.
+/// Key tag of the value that holds the key prefix of the group's rows. Not replicated.
 pub(super) const FIXED_SLOT: u8 = b'e';
-/// Local tag: marks a key prefix whose rows are garbage.
+/// Key tag of the marker for a key prefix whose rows are garbage. Not replicated.
 pub(super) const FIXED_GARBAGE: u8 = b'g';
-/// Local: index and term of the last snapshot that was installed.
+/// Key tag of the index and term of the last installed snapshot. Not replicated.
 pub(super) const FIXED_INSTALLED: u8 = b'i';
 
 pub(super) fn fixed_tag(group: u32, tag: u8) -> Vec<u8> {
@@ -332,7 +344,7 @@ pub(super) fn fixed_tag(group: u32, tag: u8) -> Vec<u8> {
 }
 
 /// Returns whether a fixed-value key is kept when its replica's rows are deleted: the replica
-/// marker, and garbage markers for a [`super::Cleaner`].
+/// marker, and garbage markers for a [`super::StaleRowCleaner`].
 pub(super) fn outlives_rows(key: &[u8]) -> bool {
     fixed_key(key).is_some_and(|(_, tag)| [FIXED_REPLICA, FIXED_GARBAGE].contains(&tag))
 }
@@ -368,7 +380,7 @@ pub(super) fn encode_fixed(
 }
 
 fn encode_blob(group: u32, blob: &[u8], table: &Keyspace, batch: &mut OwnedWriteBatch) -> usize {
-    let parts = blob.chunks(BLOB_PART);
+    let parts = blob.chunks(BLOB_PART_BYTES);
     if parts.len() == 0 {
         batch.remove(table, blob_key(group, 0));
         return 1;

@@ -9,22 +9,23 @@ use std::ops::{Bound, RangeBounds};
 use fjall::Keyspace;
 
 /// Lower and upper bounds of a range of encoded keys.
-pub(super) type Span = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+pub(super) type KeyBounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// fjall holds no row of the table outside this span. Rows that a flush is just writing need not be
-/// in it: the frozen overlay answers for them until [`StoredKeyRange::add`].
+/// The key range outside which fjall holds no row of the table. Rows that a flush is still writing
+/// may lie outside it. They are served from memory until [`StoredKeyRange::add`] extends the range.
 pub(super) struct StoredKeyRange(Option<(Vec<u8>, Bound<Vec<u8>>)>);
 
 impl StoredKeyRange {
-    /// Looks for the highest key of a group; the first scan finds the lowest.
+    /// Determines a group's key range by looking up its highest key. The lower bound is narrowed by
+    /// the first scan.
     pub(super) fn find(keyspace: &Keyspace, group: u32) -> StoredKeyRange {
         let lowest = group.to_be_bytes().to_vec();
         let end = match group.checked_add(1) {
             Some(next) => Bound::Excluded(next.to_be_bytes().to_vec()),
             None => Bound::Unbounded,
         };
-        let all: Span = (Bound::Included(lowest.clone()), end.clone());
-        let last = keyspace.range::<Vec<u8>, Span>(all).next_back();
+        let all: KeyBounds = (Bound::Included(lowest.clone()), end.clone());
+        let last = keyspace.range::<Vec<u8>, KeyBounds>(all).next_back();
         StoredKeyRange(match last.map(|guard| guard.key()) {
             None => None,
             Some(Ok(highest)) => Some((lowest, Bound::Included(highest.to_vec()))),
@@ -34,7 +35,7 @@ impl StoredKeyRange {
         })
     }
 
-    /// Whether fjall must be asked for `key`.
+    /// Returns whether fjall may hold `key`, so that a lookup is needed.
     pub(super) fn may_hold(&self, key: &[u8]) -> bool {
         self.0.as_ref().is_some_and(|(lowest, end)| {
             let end = end.as_ref().map(Vec::as_slice);
@@ -45,7 +46,7 @@ impl StoredKeyRange {
 
     /// Returns the range a scan from `start` must read and whether it is the whole span, or `None`
     /// if it is empty.
-    pub(super) fn range_from(&self, start: Vec<u8>) -> Option<(Span, bool)> {
+    pub(super) fn range_from(&self, start: Vec<u8>) -> Option<(KeyBounds, bool)> {
         let (lowest, end) = self.0.as_ref()?;
         let whole = start <= *lowest;
         let start = if whole { lowest.clone() } else { start };

@@ -1,4 +1,5 @@
-//! One table of one group, layered as overlay, frozen overlay and fjall.
+//! One table of one Raft group. Reads go through three layers: the in-memory changes (overlay), the
+//! changes being flushed (frozen overlay) and fjall on disk.
 
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -10,42 +11,44 @@ use queue::Table;
 use super::StoreError;
 use super::codec::{self, Row};
 use super::key::{self, Key};
-use super::shared::Shared;
-use super::stored::{Span, StoredKeyRange};
+use super::shared::SharedTableState;
+use super::stored::{KeyBounds, StoredKeyRange};
 
-/// How a table knows that fjall cannot hold a key.
+/// How a table can tell without a lookup that a key is not stored in fjall.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kinship {
     /// The messages table. Its fjall lookups determine which messages are new.
     Message,
     /// Rows exist only while their message does.
     OwnedByMessage,
-    /// Keyed by Raft index: rows are made by the entry of that index.
+    /// Rows are keyed by the Raft index of the entry that created them, so indexes after the last
+    /// flush cannot be on disk.
     Indexed,
     /// No shortcut; fjall must be queried.
     None,
 }
 
-/// The overlay's entry for a key.
+/// The in-memory layer's entry for one key.
 #[derive(Clone)]
-pub(super) struct Slot<V> {
-    /// `None`: there is no row.
+pub(super) struct OverlayEntry<V> {
+    /// The row, or `None` if it is deleted or known not to exist.
     pub(super) row: Option<Arc<V>>,
-    /// A layer below may hold the key, so that a deletion must be written.
-    below: bool,
+    /// Whether an older layer (being flushed, or on disk) may hold the key, so that a deletion must
+    /// be written.
+    in_lower_layer: bool,
     /// Whether the entry was modified, rather than only cached from a lower layer.
     dirty: bool,
 }
 
-pub(super) type Layer<K, V> = BTreeMap<K, Slot<V>>;
+pub(super) type Layer<K, V> = BTreeMap<K, OverlayEntry<V>>;
 
-/// A table's frozen overlay, as the flush sees it.
-pub(super) trait Frozen: Send + Sync {
-    /// Adds its rows to the batch and gives their count.
+/// A table's in-memory changes, frozen for a flush.
+pub(super) trait FrozenLayer: Send + Sync {
+    /// Adds the changed rows to `batch` and returns their count.
     fn encode(&self, group: u32, keyspace: &Keyspace, batch: &mut OwnedWriteBatch) -> usize;
 }
 
-impl<K: Key, V: Row> Frozen for Layer<K, V> {
+impl<K: Key, V: Row> FrozenLayer for Layer<K, V> {
     fn encode(&self, group: u32, keyspace: &Keyspace, batch: &mut OwnedWriteBatch) -> usize {
         let mut rows = 0;
         for (key, slot) in self.iter().filter(|(_, slot)| slot.dirty) {
@@ -60,24 +63,24 @@ impl<K: Key, V: Row> Frozen for Layer<K, V> {
     }
 }
 
-/// About what a slot costs in memory beside key and row, bytes: its share of a tree node, and the
-/// `Arc`'s counts.
-const SLOT_BYTES: usize = 48;
+/// Approximate memory overhead of one in-memory entry in bytes, excluding key and row: part of a
+/// tree node and the `Arc` reference counts.
+const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 pub(super) struct OverlayTable<K, V> {
     pub(super) overlay: RefCell<Layer<K, V>>,
     pub(super) frozen: Option<Arc<Layer<K, V>>>,
     pub(super) keyspace: Keyspace,
     pub(super) group: u32,
-    kinship: Kinship,
+    shortcut: Kinship,
     /// For [`Kinship::Indexed`] tables, the highest index that can be in a lower layer.
-    floor: u64,
+    max_flushed_index: u64,
     /// Whether the lower layers are empty, so lookups can be skipped. Usually true for uploads and
     /// held items.
     empty_below: bool,
     /// The key range fjall may hold. It stays accurate because only this table's flushes add rows.
     pub(super) stored: RefCell<StoredKeyRange>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedTableState>,
     /// Estimated memory use of the overlay in bytes.
     bytes: Cell<usize>,
 }
@@ -86,9 +89,9 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     pub(super) fn new(
         group: u32,
         keyspace: Keyspace,
-        kinship: Kinship,
+        shortcut: Kinship,
         floor: u64,
-        shared: Arc<Shared>,
+        shared: Arc<SharedTableState>,
     ) -> Self {
         let mut table = OverlayTable {
             overlay: RefCell::default(),
@@ -96,13 +99,13 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             stored: RefCell::new(StoredKeyRange::find(&keyspace, group)),
             keyspace,
             group,
-            kinship,
-            floor,
+            shortcut,
+            max_flushed_index: floor,
             empty_below: false,
             shared,
             bytes: Cell::new(0),
         };
-        table.empty_below = Merge::new(&table, None).next.is_none();
+        table.empty_below = LowerLayerScan::new(&table, None).next.is_none();
         table
     }
 
@@ -111,9 +114,9 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     /// Freezes the overlay, which reflects index `applied`, for a flush and starts a new one.
-    pub(super) fn freeze(&mut self, applied: u64) -> Option<(Keyspace, Arc<dyn Frozen>)> {
+    pub(super) fn freeze(&mut self, applied: u64) -> Option<(Keyspace, Arc<dyn FrozenLayer>)> {
         debug_assert!(self.frozen.is_none(), "one flush at a time");
-        self.floor = applied;
+        self.max_flushed_index = applied;
         let layer = Arc::new(self.overlay.take());
         self.bytes.set(0);
         if layer.is_empty() {
@@ -125,7 +128,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     /// Drops the frozen overlay once it is written to fjall.
-    pub(super) fn thaw(&mut self) {
+    pub(super) fn drop_frozen(&mut self) {
         let Some(frozen) = self.frozen.take() else {
             return;
         };
@@ -146,16 +149,18 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     /// Returns whether the key is known to be absent from the lower layers, without a lookup.
     fn is_new(&self, key: &K) -> bool {
         if self.empty_below {
-            if self.kinship == Kinship::Message {
+            if self.shortcut == Kinship::Message {
                 self.note_absent(key);
             }
             return true;
         }
-        match self.kinship {
+        match self.shortcut {
             Kinship::Message | Kinship::OwnedByMessage => key
                 .owner()
                 .is_some_and(|owner| self.shared.is_new_message(&owner)),
-            Kinship::Indexed => key.index().is_some_and(|index| index > self.floor),
+            Kinship::Indexed => key
+                .index()
+                .is_some_and(|index| index > self.max_flushed_index),
             Kinship::None => false,
         }
     }
@@ -169,7 +174,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             // The frozen entry reaches fjall before the current overlay does.
             return slot.row.is_some();
         }
-        match self.kinship {
+        match self.shortcut {
             Kinship::Message => self.read_from_store(key).is_some(),
             _ => true,
         }
@@ -182,13 +187,13 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     fn add_bytes(&self, row: &V) {
-        let row = size_of::<K>() + size_of::<V>() + SLOT_BYTES + row.weight();
+        let row = size_of::<K>() + size_of::<V>() + ENTRY_OVERHEAD_BYTES + row.heap_bytes();
         self.bytes.set(self.bytes.get() + row);
     }
 
     fn remove_bytes(&self, row: Option<&Arc<V>>) {
         let row = row.map_or(0, |row| {
-            size_of::<K>() + size_of::<V>() + SLOT_BYTES + row.weight()
+            size_of::<K>() + size_of::<V>() + ENTRY_OVERHEAD_BYTES + row.heap_bytes()
         });
         self.bytes.set(self.bytes.get().saturating_sub(row));
     }
@@ -204,7 +209,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         let found = match found {
             Ok(found) => found,
             Err(error) => {
-                self.shared.fail(StoreError::from_fjall(error));
+                self.shared.record_error(StoreError::from_fjall(error));
                 return None;
             }
         };
@@ -212,7 +217,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             None => None,
             Some(Some(row)) => Some(Arc::new(row)),
             Some(None) => {
-                self.shared.fail(StoreError::unreadable(
+                self.shared.record_error(StoreError::unreadable(
                     self.keyspace.name(),
                     self.group,
                     &bytes,
@@ -220,7 +225,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
                 return None;
             }
         };
-        match (&row, self.kinship) {
+        match (&row, self.shortcut) {
             (None, Kinship::Message) => self.note_absent(key),
             (None, Kinship::OwnedByMessage | Kinship::Indexed) => {}
             _ => self.cache_read(key, row.clone()),
@@ -233,10 +238,10 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             Some(row) => self.add_bytes(row),
             None => self
                 .bytes
-                .set(self.bytes.get() + size_of::<K>() + SLOT_BYTES),
+                .set(self.bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES),
         }
-        let slot = Slot {
-            below: row.is_some(),
+        let slot = OverlayEntry {
+            in_lower_layer: row.is_some(),
             row,
             dirty: false,
         };
@@ -244,7 +249,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     fn unreadable_key(&self, bytes: &[u8]) {
-        self.shared.fail(StoreError::unreadable(
+        self.shared.record_error(StoreError::unreadable(
             self.keyspace.name(),
             self.group,
             bytes,
@@ -278,9 +283,9 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
         let below = self.may_exist_in_lower_layer(&key);
         self.overlay.get_mut().insert(
             key,
-            Slot {
+            OverlayEntry {
                 row,
-                below,
+                in_lower_layer: below,
                 dirty: true,
             },
         );
@@ -289,7 +294,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     fn delete(&mut self, key: &K) {
         match self.overlay.get_mut().entry(key.clone()) {
             Entry::Occupied(mut slot) => {
-                let before = match slot.get().below {
+                let before = match slot.get().in_lower_layer {
                     true => {
                         slot.get_mut().dirty = true;
                         slot.get_mut().row.take()
@@ -301,10 +306,10 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
             Entry::Vacant(_) => {
                 if self.may_exist_in_lower_layer(key) {
                     self.bytes
-                        .set(self.bytes.get() + size_of::<K>() + SLOT_BYTES);
-                    let gone = Slot {
+                        .set(self.bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES);
+                    let gone = OverlayEntry {
                         row: None,
-                        below: true,
+                        in_lower_layer: true,
                         dirty: true,
                     };
                     self.overlay.get_mut().insert(key.clone(), gone);
@@ -314,7 +319,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     }
 
     fn range(&self, from: Option<&K>, limit: usize) -> Vec<(K, Arc<V>)> {
-        let mut merged = Merge::new(self, from);
+        let mut merged = LowerLayerScan::new(self, from);
         let overlay = self.overlay.borrow();
         let mut upper = match from {
             Some(from) => overlay.range(from..),
@@ -323,8 +328,8 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
         .peekable();
         let mut out = Vec::new();
         while out.len() < limit {
-            // The lowest key of all layers; where several hold it, the newest wins and the others
-            // move on.
+            // Take the lowest key of all layers. If several layers hold it, use the newest and
+            // advance the rest.
             let newest = upper.peek().map(|(key, _)| *key);
             let Some(key) = merged.lowest(newest) else {
                 break;
@@ -343,16 +348,16 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
 }
 
 /// Merges the frozen overlay and fjall for a range scan.
-struct Merge<'a, K: Key, V> {
+struct LowerLayerScan<'a, K: Key, V> {
     table: &'a OverlayTable<K, V>,
-    frozen: Option<std::iter::Peekable<std::collections::btree_map::Range<'a, K, Slot<V>>>>,
+    frozen: Option<std::iter::Peekable<std::collections::btree_map::Range<'a, K, OverlayEntry<V>>>>,
     /// `None` if fjall has no rows in this range.
     fjall: Option<fjall::Iter>,
     /// The next row from fjall. Its value is decoded only if no newer layer has the key.
     next: Option<(K, fjall::UserValue)>,
 }
 
-impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
+impl<'a, K: Key + 'static, V: Row + 'static> LowerLayerScan<'a, K, V> {
     fn new(table: &'a OverlayTable<K, V>, from: Option<&K>) -> Self {
         let frozen = table.frozen.as_deref().map(|frozen| match from {
             Some(from) => frozen.range(from..).peekable(),
@@ -364,15 +369,16 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         };
         let rest = table.stored.borrow().range_from(start);
         let whole = rest.as_ref().is_some_and(|(_, whole)| *whole);
-        let fjall = rest.map(|(span, _)| table.keyspace.range::<Vec<u8>, Span>(span));
-        let mut merge = Merge {
+        let fjall = rest.map(|(span, _)| table.keyspace.range::<Vec<u8>, KeyBounds>(span));
+        let mut merge = LowerLayerScan {
             table,
             frozen,
             fjall,
             next: None,
         };
         merge.advance();
-        // After an error, no key does not mean that there is none.
+        // Narrow the known key range only if no read failed, because after an error a missing key
+        // may still exist.
         if whole && table.shared.error().is_none() {
             let first = merge.next.as_ref();
             let first = first.map(|(key, _)| key::prefixed(table.group, key));
@@ -386,7 +392,9 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         self.next = match next.map(|guard| guard.into_inner()) {
             None => None,
             Some(Err(error)) => {
-                self.table.shared.fail(StoreError::from_fjall(error));
+                self.table
+                    .shared
+                    .record_error(StoreError::from_fjall(error));
                 None
             }
             Some(Ok((bytes, value))) => match key::parse(&bytes) {
@@ -409,7 +417,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         [upper, frozen, below].into_iter().flatten().min().cloned()
     }
 
-    /// The row at `key`, which is the lowest of these layers.
+    /// Consumes and returns the row at `key`, which must be the scan's lowest remaining key.
     fn take(&mut self, key: &K) -> Option<Arc<V>> {
         let frozen = self
             .frozen

@@ -2,9 +2,9 @@
 
 mod config;
 mod cost;
-mod life;
-mod octets;
-mod power;
+mod encoding;
+mod model;
+mod power_failure;
 mod records;
 mod recovery;
 mod snapshot;
@@ -18,31 +18,31 @@ use super::*;
 /// A store in a temporary directory.
 pub(super) struct TestStore {
     dir: TempDir,
-    store: Option<Store>,
+    store: Option<MetadataStore>,
     pub(super) groups: Vec<GroupState>,
 }
 
 impl TestStore {
     pub(super) fn new(groups: u32) -> TestStore {
         let dir = tempfile::tempdir().unwrap();
-        let mut bench = TestStore {
+        let mut test_store = TestStore {
             dir,
             store: None,
             groups: Vec::new(),
         };
-        bench.open(groups);
-        bench
+        test_store.open(groups);
+        test_store
     }
 
     fn open(&mut self, groups: u32) {
-        let store = Store::open(self.dir.path(), StoreConfig::default()).unwrap();
+        let store = MetadataStore::open(self.dir.path(), StoreConfig::default()).unwrap();
         self.groups = (1..=groups)
             .map(|group| store.group(group).unwrap())
             .collect();
         self.store = Some(store);
     }
 
-    pub(super) fn store(&self) -> &Store {
+    pub(super) fn store(&self) -> &MetadataStore {
         self.store.as_ref().unwrap()
     }
 
@@ -58,7 +58,7 @@ impl TestStore {
         self.store.as_ref().unwrap().freeze(&mut self.groups)
     }
 
-    pub(super) fn finish(&mut self, flush: Flush) -> usize {
+    pub(super) fn run_flush(&mut self, flush: Flush) -> usize {
         let flushed = flush.run().unwrap();
         let rows = flushed.rows;
         self.store
@@ -68,14 +68,14 @@ impl TestStore {
         rows
     }
 
-    /// Freezes, writes and thaws; gives the count of rows.
+    /// Runs a complete flush and returns the number of rows written.
     pub(super) fn flush(&mut self) -> usize {
-        self.freeze().map_or(0, |flush| self.finish(flush))
+        self.freeze().map_or(0, |flush| self.run_flush(flush))
     }
 }
 
 /// Formats every row of a shard, reading in small pages to exercise range starts.
-pub(super) fn contents(rows: &mut impl Rows) -> Vec<String> {
+pub(super) fn dump_rows(rows: &mut impl Rows) -> Vec<String> {
     /// Dumps one table. This is a macro because each table has different types.
     macro_rules! table {
         ($out:ident, $name:ident) => {
@@ -104,7 +104,7 @@ pub(super) fn contents(rows: &mut impl Rows) -> Vec<String> {
     table!(out, held);
     table!(out, destinations);
     table!(out, finished);
-    table!(out, forgets);
+    table!(out, dedupe_expiries);
     table!(out, uploads);
     table!(out, sessions);
     table!(out, timers);
@@ -124,7 +124,7 @@ pub(super) fn message(digest: message::Digest, body: Vec<queue::Extent>) -> queu
         arrived: Timestamp(0),
         appended: Timestamp(0),
         expires: Timestamp(0),
-        notice: None,
+        delay_notice_at: None,
         size: 0,
         digest,
         header_size: 0,
@@ -132,8 +132,8 @@ pub(super) fn message(digest: message::Digest, body: Vec<queue::Extent>) -> queu
         smtputf8: false,
         body,
         items_left: 1,
-        is_report: false,
-        ending: queue::MessageOutcome::Delivered,
+        is_dsn: false,
+        outcome: queue::MessageOutcome::Delivered,
         origin: std::sync::Arc::default(),
         trace_context: "".into(),
         head: None,

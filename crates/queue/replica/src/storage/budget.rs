@@ -1,4 +1,4 @@
-//! How much of the logs of all groups may stay in RAM.
+//! The memory budget for cached log entries, shared by all Raft groups of a node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 /// Bytes of entries that all groups of a node may cache in total.
 pub const CACHE_BYTES: usize = 64 << 20;
-/// Unpersisted entries are admitted up to twice the larger of the limit and this value, so one
-/// append message always fits.
+/// Lower bound in bytes for the cache limit when admitting unpersisted entries. They are admitted
+/// up to twice the limit, so one append message always fits.
 const MIN_LIMIT: usize = 1 << 20;
 /// Approximate per-entry memory overhead: a map node and two reference counts.
 pub(super) const ENTRY_OVERHEAD: usize = 64;
@@ -47,7 +47,7 @@ impl CacheBudget {
         self.used() >= 2 * self.limit.max(MIN_LIMIT)
     }
 
-    pub(super) fn take(&self, bytes: usize) {
+    pub(super) fn reserve(&self, bytes: usize) {
         self.used.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -56,6 +56,6 @@ impl CacheBudget {
     }
 }
 
-pub(super) fn weight(context: &Bytes, data: &Bytes) -> usize {
+pub(super) fn cached_entry_bytes(context: &Bytes, data: &Bytes) -> usize {
     context.len() + data.len() + ENTRY_OVERHEAD
 }

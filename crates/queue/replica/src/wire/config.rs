@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use proto::v1;
-use queue::config::{Audience, Document, Put, StoredDocument, Writer};
+use queue::config::{Audience, ConfigPut, ConfigWriterState, Document, StoredDocument};
 
 use super::log::WireError;
 
@@ -17,14 +17,14 @@ const _: () = {
     assert!(proto::limits::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
     // The digest, generation and framing take less than 64 bytes per document.
     let framing = queue::config::PUT_DOCUMENTS_MAX * 64 + 512;
-    assert!(queue::config::PUT_OCTETS_MAX + framing <= super::log::CONTEXT_MAX);
+    assert!(queue::config::PUT_OCTETS_MAX + framing <= super::log::CONTEXT_BYTES_MAX);
 };
 
 /// Converts a config write to its protobuf command.
-pub fn put_to_wire(put: &Put) -> v1::PutConfigCommand {
+pub fn put_to_wire(put: &ConfigPut) -> v1::PutConfigCommand {
     v1::PutConfigCommand {
         writer: put.writer.to_string(),
-        expected: put.expected,
+        expected: put.expected_revision,
         upserts: put.upserts.iter().map(document_to_wire).collect(),
         deletes: put.deletes.iter().map(|key| key.to_string()).collect(),
         complete: put.complete,
@@ -37,11 +37,11 @@ pub fn put_to_wire(put: &Put) -> v1::PutConfigCommand {
 ///
 /// # Errors
 /// [`WireError::Field`].
-pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<Put, WireError> {
+pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<ConfigPut, WireError> {
     let upserts = wire.upserts.into_iter().map(document_from_wire);
-    Ok(Put {
+    Ok(ConfigPut {
         writer: wire.writer.into(),
-        expected: wire.expected,
+        expected_revision: wire.expected,
         upserts: upserts.collect::<Result<_, _>>()?,
         deletes: wire.deletes.into_iter().map(Arc::from).collect(),
         complete: wire.complete,
@@ -55,7 +55,7 @@ pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<Put, WireError> {
 ///
 /// # Errors
 /// [`WireError::Field`].
-pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<Put, WireError> {
+pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<ConfigPut, WireError> {
     wire.digest = Bytes::new();
     let digest = resource::document::sha256(&wire.encode_to_vec());
     wire.digest = Bytes::copy_from_slice(&digest);
@@ -116,21 +116,21 @@ pub fn audience_to_wire(audience: Audience) -> v1::ConfigAudience {
 }
 
 /// Encodes a stored document as a row.
-pub fn held_to_bytes(held: &StoredDocument) -> Vec<u8> {
+pub fn stored_document_to_bytes(stored: &StoredDocument) -> Vec<u8> {
     let row = v1::ConfigRow {
-        document: Some(document_to_wire(&held.document)),
-        writer: held.writer.to_string(),
-        revision: held.revision,
-        named: held.last_listed,
+        document: Some(document_to_wire(&stored.document)),
+        writer: stored.writer.to_string(),
+        revision: stored.revision,
+        named: stored.last_listed,
     };
     row.encode_to_vec()
 }
 
-/// The reverse of [`held_to_bytes`].
+/// The reverse of [`stored_document_to_bytes`].
 ///
 /// # Errors
 /// The row is damaged.
-pub fn held_from_bytes(bytes: &[u8]) -> Result<StoredDocument, WireError> {
+pub fn stored_document_from_bytes(bytes: &[u8]) -> Result<StoredDocument, WireError> {
     let row = v1::ConfigRow::decode(bytes)?;
     Ok(StoredDocument {
         document: document_from_wire(row.document.unwrap_or_default())?,
@@ -141,10 +141,10 @@ pub fn held_from_bytes(bytes: &[u8]) -> Result<StoredDocument, WireError> {
 }
 
 /// Encodes a config writer as a row.
-pub fn writer_to_bytes(writer: &Writer) -> Vec<u8> {
+pub fn writer_to_bytes(writer: &ConfigWriterState) -> Vec<u8> {
     let row = v1::ConfigWriterRow {
         revision: writer.revision,
-        expected: writer.expected,
+        expected: writer.expected_revision,
         digest: Bytes::copy_from_slice(&writer.digest),
     };
     row.encode_to_vec()
@@ -154,11 +154,11 @@ pub fn writer_to_bytes(writer: &Writer) -> Vec<u8> {
 ///
 /// # Errors
 /// The row is damaged.
-pub fn writer_from_bytes(bytes: &[u8]) -> Result<Writer, WireError> {
+pub fn writer_from_bytes(bytes: &[u8]) -> Result<ConfigWriterState, WireError> {
     let row = v1::ConfigWriterRow::decode(bytes)?;
-    Ok(Writer {
+    Ok(ConfigWriterState {
         revision: row.revision,
-        expected: row.expected,
+        expected_revision: row.expected,
         digest: to_array_32("digest", &row.digest)?,
     })
 }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use queue::control::ControlCommand;
 
-    fn put() -> Put {
+    fn put() -> ConfigPut {
         let body = Bytes::from_static(b"body");
         let document = Document {
             key: "Kind/a/b".into(),
@@ -185,9 +185,9 @@ mod tests {
             sha256: resource::document::sha256(&body),
             body,
         };
-        Put {
+        ConfigPut {
             writer: "w".into(),
-            expected: 3,
+            expected_revision: 3,
             upserts: vec![document],
             deletes: vec!["Kind/a/c".into()],
             complete: true,
@@ -202,16 +202,19 @@ mod tests {
         let entry = crate::wire::control::encode(&command, 5);
         assert_eq!(crate::wire::control::decode(&entry, 3).unwrap(), command);
         assert!(crate::wire::control::decode(&entry, 2).is_err());
-        let held = StoredDocument {
+        let stored = StoredDocument {
             document: put().upserts.remove(0),
             writer: "w".into(),
             revision: 4,
             last_listed: 5,
         };
-        assert_eq!(held_from_bytes(&held_to_bytes(&held)).unwrap(), held);
-        let writer = Writer {
+        assert_eq!(
+            stored_document_from_bytes(&stored_document_to_bytes(&stored)).unwrap(),
+            stored
+        );
+        let writer = ConfigWriterState {
             revision: 1,
-            expected: 2,
+            expected_revision: 2,
             digest: [3; 32],
         };
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The control group's entries and state, and their protobuf.
+//! Protobuf conversion of the control group's log entries and state.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -53,7 +53,9 @@ pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
             voters: voters.iter().copied().collect(),
             leader: *leader,
         }),
-        ControlCommand::PauseLeadership { node, rest } => Command::Rest(rest_to_wire(*node, rest)),
+        ControlCommand::PauseLeadership { node, pause } => {
+            Command::Rest(leadership_pause_to_wire(*node, pause))
+        }
         ControlCommand::ResumeLeadership { node } => {
             Command::EndRest(v1::EndRestCommand { node: *node })
         }
@@ -80,13 +82,14 @@ pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
     entry.encode_to_vec().into()
 }
 
-/// Decodes a control group entry. `known` is the newest supported state machine version.
+/// Decodes a control group entry. `supported_version` is the newest supported state machine
+/// version.
 ///
 /// # Errors
 /// As [`super::log::decode`]. The replica cannot proceed past this entry.
-pub fn decode(context: &[u8], known: u32) -> Result<ControlCommand, WireError> {
+pub fn decode(context: &[u8], supported_version: u32) -> Result<ControlCommand, WireError> {
     let entry = v1::LogEntry::decode(context)?;
-    super::log::check_version(entry.version, known)?;
+    super::log::check_version(entry.version, supported_version)?;
     match entry.command.ok_or(WireError::UnknownCommand)? {
         Command::CreateCluster(c) => {
             let initial_nodes = c.initial_nodes.clone();
@@ -119,8 +122,8 @@ pub fn decode(context: &[u8], known: u32) -> Result<ControlCommand, WireError> {
             settled: p.settled,
         }),
         Command::Rest(r) => {
-            let (node, rest) = rest_from_wire(&r);
-            Ok(ControlCommand::PauseLeadership { node, rest })
+            let (node, pause) = leadership_pause_from_wire(&r);
+            Ok(ControlCommand::PauseLeadership { node, pause })
         }
         Command::EndRest(r) => Ok(ControlCommand::ResumeLeadership { node: r.node }),
         Command::SetVersion(s) => Ok(ControlCommand::SetVersion { version: s.version }),
@@ -139,9 +142,9 @@ pub fn decode(context: &[u8], known: u32) -> Result<ControlCommand, WireError> {
     }
 }
 
-/// The state as one row.
+/// Encodes the control group's state as one row.
 pub fn state_to_bytes(state: &ControlState) -> Bytes {
-    let expected = || state.expected.iter().copied().collect();
+    let expected = || state.unannounced_nodes.iter().copied().collect();
     let row = v1::ControlStateRow {
         cluster: state
             .cluster
@@ -158,33 +161,37 @@ pub fn state_to_bytes(state: &ControlState) -> Bytes {
         resting: state
             .leadership_pauses
             .iter()
-            .map(|(id, r)| rest_to_wire(*id, r))
+            .map(|(id, r)| leadership_pause_to_wire(*id, r))
             .collect(),
         groups: state
             .groups
             .iter()
             .map(|(id, p)| placement_to_wire(*id, p))
             .collect(),
-        placed: state.placement_counts.iter().map(placed_to_wire).collect(),
+        placed: state
+            .placement_counts
+            .iter()
+            .map(placement_count_to_wire)
+            .collect(),
         placement_version: state.version,
-        first_nodes: state.first_nodes.clone(),
+        first_nodes: state.initial_nodes.clone(),
         state_machine: state.state_machine,
-        first_factor: state.first_factor,
+        first_factor: state.initial_replication_factor,
     };
     row.encode_to_vec().into()
 }
 
-/// The state from its row; an empty one is the state before the first entry.
+/// Decodes the control group's state. Empty input yields the initial state.
 ///
 /// # Errors
-/// The row is damaged.
+/// Fails if the row is corrupt.
 pub fn state_from_bytes(bytes: &[u8]) -> Result<ControlState, WireError> {
     let row = v1::ControlStateRow::decode(bytes)?;
     let mut state = ControlState {
         highest_node: row.highest_node,
         joining: row.joining.into_iter().collect(),
         leaving: row.leaving.into_iter().collect(),
-        leadership_pauses: row.resting.iter().map(rest_from_wire).collect(),
+        leadership_pauses: row.resting.iter().map(leadership_pause_from_wire).collect(),
         groups: row.groups.into_iter().map(placement_from_wire).collect(),
         placement_counts: row
             .placed
@@ -192,14 +199,14 @@ pub fn state_from_bytes(bytes: &[u8]) -> Result<ControlState, WireError> {
             .map(|p| ((p.group, p.node), p.count))
             .collect(),
         version: row.placement_version,
-        first_nodes: row.first_nodes,
+        initial_nodes: row.first_nodes,
         state_machine: row.state_machine,
-        first_factor: row.first_factor,
+        initial_replication_factor: row.first_factor,
         ..ControlState::default()
     };
     if let Some(cluster) = &row.cluster {
         state.cluster = Some(cluster_from_wire(cluster)?);
-        state.expected = cluster.initial_nodes.iter().copied().collect();
+        state.unannounced_nodes = cluster.initial_nodes.iter().copied().collect();
     }
     for node in row.nodes {
         let (id, row) = node_from_wire(node)?;
@@ -225,20 +232,20 @@ fn cluster_from_wire(wire: &v1::CreateClusterCommand) -> Result<Cluster, WireErr
     })
 }
 
-fn rest_to_wire(node: u64, rest: &LeadershipPause) -> v1::RestCommand {
+fn leadership_pause_to_wire(node: u64, pause: &LeadershipPause) -> v1::RestCommand {
     v1::RestCommand {
         node,
-        process: rest.process,
-        until_ms: rest.until_ms,
+        process: pause.process,
+        until_ms: pause.until_ms,
     }
 }
 
-fn rest_from_wire(wire: &v1::RestCommand) -> (u64, LeadershipPause) {
-    let rest = LeadershipPause {
+fn leadership_pause_from_wire(wire: &v1::RestCommand) -> (u64, LeadershipPause) {
+    let pause = LeadershipPause {
         process: wire.process,
         until_ms: wire.until_ms,
     };
-    (wire.node, rest)
+    (wire.node, pause)
 }
 
 fn placement_to_wire(group: u32, placement: &Placement) -> v1::PlacementRow {
@@ -261,7 +268,7 @@ fn placement_from_wire(wire: v1::PlacementRow) -> (u32, Placement) {
     (wire.group, placement)
 }
 
-fn placed_to_wire(((group, node), count): (&(u32, u64), &u32)) -> v1::PlacedRow {
+fn placement_count_to_wire(((group, node), count): (&(u32, u64), &u32)) -> v1::PlacedRow {
     v1::PlacedRow {
         group: *group,
         node: *node,
@@ -343,7 +350,7 @@ mod tests {
             },
             ControlCommand::PauseLeadership {
                 node: 2,
-                rest: LeadershipPause {
+                pause: LeadershipPause {
                     process: 3,
                     until_ms: 4,
                 },
@@ -375,11 +382,14 @@ mod tests {
         let raise = encode(&ControlCommand::SetVersion { version: 3 }, 1);
         assert!(matches!(
             decode(&raise, 2),
-            Err(WireError::Version { found: 3, known: 2 })
+            Err(WireError::Version {
+                found: 3,
+                supported_version: 2
+            })
         ));
-        let rest = encode(&ControlCommand::ResumeLeadership { node: 1 }, 1);
+        let pause = encode(&ControlCommand::ResumeLeadership { node: 1 }, 1);
         assert!(
-            decode(&rest, 1).is_ok(),
+            decode(&pause, 1).is_ok(),
             "what was there before is readable by whoever was there before"
         );
     }

@@ -2,7 +2,7 @@
 //!
 //! A leader calls [`encode`] before proposing, and every replica calls [`decode`] before applying.
 //! [`facts_from_append`] validates an edge node's request once, so that its rows fit the metadata
-//! store's size limit (see `state`) and its context fits [`CONTEXT_MAX`].
+//! store's size limit (see `state`) and its context fits [`CONTEXT_BYTES_MAX`].
 //!
 //! `decode` is strict.
 //! Skipping an entry with an unknown version or command would make replicas diverge, so the error
@@ -32,26 +32,26 @@ pub const STATE_MACHINE_VERSION: u32 = queue::version::NEWEST;
 
 const _: () = assert!(STATE_MACHINE_VERSION == proto::version::STATE_MACHINE);
 
-/// Maximum size of an entry's context in bytes. The edge replies 452 4.5.3 to a RCPT that would
-/// exceed 240 KiB, leaving room for the leader's additions.
-pub const CONTEXT_MAX: usize = 256 * 1024;
+/// Maximum size in bytes of a log entry's context (its encoded command). The edge replies 452 4.5.3
+/// to a RCPT that would exceed 240 KiB, leaving room for the leader's additions.
+pub const CONTEXT_BYTES_MAX: usize = 256 * 1024;
 
 /// Error from decoding or validating an entry or request.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// Not protobuf, or not this schema.
+    /// The data is not valid protobuf for this schema.
     #[error("the record is damaged or no log entry: {0}")]
     Malformed(#[from] prost::DecodeError),
-    /// Written by another version of the program.
+    /// The entry needs a state machine version that this binary does not support.
     #[error(
-        "the entry was written for state machine version {found}, this program knows those up to {known}: \
+        "the entry was written for state machine version {found}, this program knows those up to {supported_version}: \
          run the version of postroad that the other replicas run"
     )]
     Version {
         /// The entry's version.
         found: u32,
         /// The newest supported version: [`STATE_MACHINE_VERSION`] or its configured override.
-        known: u32,
+        supported_version: u32,
     },
     /// The command is unknown, so a newer release wrote it.
     #[error(
@@ -59,7 +59,8 @@ pub enum WireError {
          replicas run"
     )]
     UnknownCommand,
-    /// An entry of the control group in a shard, or the other way round.
+    /// A control group entry was found in a shard's log, or a shard entry in the control group's
+    /// log.
     #[error(
         "the entry's command belongs to the {belongs} group, not to this one: the log is mixed up, do not start"
     )]
@@ -67,51 +68,55 @@ pub enum WireError {
         /// The kind of group that the command belongs to.
         belongs: &'static str,
     },
-    /// A field breaks a rule.
+    /// A field has an invalid value.
     #[error("{field}: {problem}")]
     Field {
         /// The field's name in the schema.
         field: &'static str,
-        /// What is wrong.
+        /// Description of why the value is invalid.
         problem: String,
     },
 }
 
-/// Encodes a shard entry's context. Does not check the length against [`CONTEXT_MAX`].
-pub fn encode(facts: &LogEntry) -> Bytes {
-    encode_with_offset(facts, 0)
+/// Encodes a shard entry's context. Does not check the length against [`CONTEXT_BYTES_MAX`].
+pub fn encode(log_entry: &LogEntry) -> Bytes {
+    encode_with_offset(log_entry, 0)
 }
 
-/// Like [`encode`], with the leader's cluster time minus wall time, which dates the entry's events.
-pub fn encode_with_offset(facts: &LogEntry, clock_offset_ms: i64) -> Bytes {
+/// Like [`encode`], but also records `clock_offset_ms`, the leader's cluster time minus wall time.
+/// It is used to convert the entry's event times to wall time.
+pub fn encode_with_offset(log_entry: &LogEntry, clock_offset_ms: i64) -> Bytes {
     let entry = v1::LogEntry {
         clock_offset_ms,
-        ..to_wire::entry(facts)
+        ..to_wire::entry(log_entry)
     };
     entry.encode_to_vec().into()
 }
 
-/// Decodes a shard entry. `known` is the newest supported state machine version.
+/// Decodes a shard entry. `supported_version` is the newest supported state machine version.
 ///
 /// # Errors
 /// Any [`WireError`]. The replica cannot proceed past this entry.
-pub fn decode(context: &[u8], known: u32) -> Result<LogEntry, WireError> {
-    decode_with_offset(context, known).map(|(facts, _)| facts)
+pub fn decode(context: &[u8], supported_version: u32) -> Result<LogEntry, WireError> {
+    decode_with_offset(context, supported_version).map(|(log_entry, _)| log_entry)
 }
 
 /// The reverse of [`encode_with_offset`].
 ///
 /// # Errors
 /// As [`decode`].
-pub fn decode_with_offset(context: &[u8], known: u32) -> Result<(LogEntry, i64), WireError> {
+pub fn decode_with_offset(
+    context: &[u8],
+    supported_version: u32,
+) -> Result<(LogEntry, i64), WireError> {
     let entry = v1::LogEntry::decode(context)?;
-    check_version(entry.version, known)?;
+    check_version(entry.version, supported_version)?;
     let command = entry.command.ok_or(WireError::UnknownCommand)?;
-    let facts = LogEntry {
+    let log_entry = LogEntry {
         time: Timestamp(entry.cluster_time_ms),
         command: from_wire::command(command)?,
     };
-    Ok((facts, entry.clock_offset_ms))
+    Ok((log_entry, entry.clock_offset_ms))
 }
 
 /// Returns whether an entry carries new mail: an append or a body chunk. Only the protobuf tags are
@@ -135,9 +140,12 @@ pub fn carries_mail(context: &[u8]) -> bool {
     true
 }
 
-pub(super) fn check_version(found: u32, known: u32) -> Result<(), WireError> {
-    if found == 0 || found > known {
-        return Err(WireError::Version { found, known });
+pub(super) fn check_version(found: u32, supported_version: u32) -> Result<(), WireError> {
+    if found == 0 || found > supported_version {
+        return Err(WireError::Version {
+            found,
+            supported_version,
+        });
     }
     Ok(())
 }
@@ -155,10 +163,10 @@ pub fn to_item_ref(item: queue::ItemId) -> v1::ItemRef {
     to_wire::item(&item)
 }
 
-/// A recipient's result as a Settle request brings it.
+/// Converts a recipient's delivery result from a Settle request.
 ///
 /// # Errors
-/// [`WireError::Field`] for an unknown verdict or a reply code of more than three digits.
+/// Returns [`WireError::Field`] for an unknown verdict or a reply code of more than three digits.
 pub fn result_from_wire(result: v1::RecipientResult) -> Result<queue::RecipientResult, WireError> {
     from_wire::result(result)
 }

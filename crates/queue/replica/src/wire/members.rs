@@ -1,4 +1,4 @@
-//! The members of a Raft group as a row beside the applied index.
+//! Encodes a Raft group's membership, which is stored together with the applied index.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -23,10 +23,10 @@ pub fn to_row(members: &Membership) -> v1::MembersRow {
     }
 }
 
-/// The members of a group from their row.
+/// Decodes a group's membership from its stored row.
 ///
 /// # Errors
-/// The row is damaged.
+/// Fails if the row is corrupt.
 pub fn from_bytes(bytes: &[u8]) -> Result<Membership, WireError> {
     Ok(from_row(v1::MembersRow::decode(bytes)?))
 }

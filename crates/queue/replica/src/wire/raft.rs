@@ -10,7 +10,7 @@ use super::log::WireError;
 /// Message types accepted from the network, with their wire numbers. The rest are local only: a
 /// remote `MsgPropose` would be forwarded and could carry a membership change, and `MsgHup` or
 /// `MsgUnreachable` would let a peer control this node.
-const TYPES: [(u32, MessageType); 11] = [
+const NETWORK_MESSAGE_TYPES: [(u32, MessageType); 11] = [
     (3, MessageType::MsgAppend),
     (4, MessageType::MsgAppendResponse),
     (5, MessageType::MsgRequestVote),
@@ -26,7 +26,9 @@ const TYPES: [(u32, MessageType); 11] = [
 
 /// Converts a Raft message to protobuf. Returns `None` for local-only types.
 pub fn to_wire(group: u32, mut message: Message) -> Option<v1::RaftMessage> {
-    let (number, _) = TYPES.iter().find(|(_, t)| *t == message.msg_type)?;
+    let (number, _) = NETWORK_MESSAGE_TYPES
+        .iter()
+        .find(|(_, t)| *t == message.msg_type)?;
     let snapshot = message
         .has_snapshot()
         .then(|| v1::SnapshotManifest::decode(message.get_snapshot().get_data()));
@@ -60,7 +62,7 @@ pub fn to_wire(group: u32, mut message: Message) -> Option<v1::RaftMessage> {
 /// # Errors
 /// Fails on a local-only message type or an unknown entry type.
 pub fn from_wire(wire: v1::RaftMessage) -> Result<(u32, Message), WireError> {
-    let kind = TYPES
+    let kind = NETWORK_MESSAGE_TYPES
         .iter()
         .find(|(n, _)| *n == wire.r#type)
         .map(|(_, t)| *t);

@@ -10,9 +10,9 @@ use crate::membership::Membership;
 
 /// The snapshot record format that this release writes and reads. Receivers reject any other
 /// format.
-pub const FORMAT: u32 = 1;
+pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
 
-/// Metadata of a snapshot created by the driver.
+/// Metadata of a Raft snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotMeta {
     /// Snapshot ID, shared by sender and receiver.
@@ -21,21 +21,21 @@ pub struct SnapshotMeta {
     pub index: u64,
     /// Term of the last included entry.
     pub term: u64,
-    /// The members as of that entry.
+    /// The group's membership as of the last included entry.
     pub members: Membership,
     /// Approximate total bytes of live bodies.
     pub body_bytes: u64,
 }
 
-/// The manifest of a snapshot that was made.
-pub fn manifest(made: &SnapshotMeta) -> v1::SnapshotManifest {
+/// Converts snapshot metadata to its protobuf manifest.
+pub fn manifest(meta: &SnapshotMeta) -> v1::SnapshotManifest {
     v1::SnapshotManifest {
-        format: FORMAT,
-        id: made.id,
-        index: made.index,
-        term: made.term,
-        members: Some(members::to_row(&made.members)),
-        body_bytes: made.body_bytes,
+        format: SNAPSHOT_FORMAT_VERSION,
+        id: meta.id,
+        index: meta.index,
+        term: meta.term,
+        members: Some(members::to_row(&meta.members)),
+        body_bytes: meta.body_bytes,
     }
 }
 
@@ -64,11 +64,11 @@ pub fn from_raft(snapshot: &Snapshot) -> Result<SnapshotMeta, WireError> {
 /// # Errors
 /// Fails if the format is unknown.
 pub fn from_manifest(manifest: v1::SnapshotManifest) -> Result<SnapshotMeta, WireError> {
-    if manifest.format != FORMAT {
+    if manifest.format != SNAPSHOT_FORMAT_VERSION {
         return Err(WireError::Field {
             field: "snapshot.format",
             problem: format!(
-                "{} is not known, this program knows {FORMAT}: run the version of postroad that the other replicas run",
+                "{} is not known, this program knows {SNAPSHOT_FORMAT_VERSION}: run the version of postroad that the other replicas run",
                 manifest.format
             ),
         });
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_manifest_survives_raft_and_the_wire() {
-        let made = SnapshotMeta {
+        let meta = SnapshotMeta {
             id: 7,
             index: 41,
             term: 3,
@@ -99,12 +99,12 @@ mod tests {
             },
             body_bytes: 1 << 40,
         };
-        let raft = to_raft(&manifest(&made));
+        let raft = to_raft(&manifest(&meta));
         assert_eq!(raft.get_metadata().get_conf_state().get_learners(), [3]);
-        assert_eq!(from_raft(&raft).expect("it is one"), made);
+        assert_eq!(from_raft(&raft).expect("it is one"), meta);
         let other = v1::SnapshotManifest {
             format: 99,
-            ..manifest(&made)
+            ..manifest(&meta)
         };
         assert!(from_manifest(other).is_err());
     }

@@ -11,15 +11,15 @@ use super::{Configuration, StoredDocument, TOMBSTONES_MAX};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cursor {
     revision: u64,
-    /// `None` if the whole revision has been sent.
+    /// The last key sent within the revision, or `None` if the whole revision has been sent.
     key: Option<Arc<str>>,
     /// The revision at which the watch started. Deletions up to it are irrelevant to the watcher.
     start_revision: u64,
 }
 
-/// One change.
+/// A change to one config document.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Change<'a> {
+pub enum ConfigChange<'a> {
     /// A document was added or changed.
     Upsert(&'a StoredDocument),
     /// The document with this key was deleted.
@@ -28,15 +28,15 @@ pub enum Change<'a> {
 
 /// The latest change of each key, ordered by revision. Deletions are retained only for a while.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Changes {
-    /// The value is `true` for a deletion.
+pub(super) struct ChangeLog {
+    /// Changes keyed by `(revision, document key)`. The value is `true` for a deletion.
     by_revision: BTreeMap<(u64, Arc<str>), bool>,
     pub(super) tombstones: BTreeMap<Arc<str>, u64>,
     /// Deletions up to this revision may have been discarded.
-    floor: u64,
+    discarded_up_to: u64,
 }
 
-impl Changes {
+impl ChangeLog {
     /// Records that a document was added or changed at `revision`.
     pub fn record_upsert(&mut self, key: &Arc<str>, revision: u64) {
         if let Some(gone) = self.tombstones.remove(key) {
@@ -56,13 +56,13 @@ impl Changes {
         self.by_revision.insert((index, key.clone()), true);
         self.tombstones.insert(key.clone(), index);
         if self.tombstones.len() > TOMBSTONES_MAX {
-            self.forget_half();
+            self.discard_oldest_tombstones();
         }
     }
 
     /// Discards the older half of the deletions. Finding the oldest on every deletion would cost
     /// more.
-    fn forget_half(&mut self) {
+    fn discard_oldest_tombstones(&mut self) {
         let mut when: Vec<u64> = self.tombstones.values().copied().collect();
         when.sort_unstable();
         let floor = when[when.len() / 2];
@@ -76,7 +76,7 @@ impl Changes {
     }
 
     pub fn forget_before(&mut self, revision: u64) {
-        self.floor = revision;
+        self.discarded_up_to = revision;
     }
 }
 
@@ -84,7 +84,7 @@ impl Configuration {
     /// Returns the starting cursor for a watcher that has revision `from`, and whether it must
     /// discard its state and receive a full snapshot.
     pub fn start_watch(&self, from: u64) -> (Cursor, bool) {
-        let continues = from >= self.changes.floor && from <= self.revision && from > 0;
+        let continues = from >= self.changes.discarded_up_to && from <= self.revision && from > 0;
         let (revision, start_revision) = match continues {
             true => (from, from),
             false => (0, self.revision),
@@ -102,14 +102,14 @@ impl Configuration {
 
     /// Whether deletions after the cursor may have been discarded, so the watcher must restart.
     pub fn is_cursor_expired(&self, cursor: &Cursor) -> bool {
-        let floor = self.changes.floor;
+        let floor = self.changes.discarded_up_to;
         let is_past_floor =
             cursor.revision > floor || (cursor.revision == floor && cursor.key.is_none());
         floor > cursor.start_revision && !is_past_floor
     }
 
     /// Returns the changes after a cursor in order, each with the cursor that follows it.
-    pub fn changes(&self, after: &Cursor) -> impl Iterator<Item = (Cursor, Change<'_>)> {
+    pub fn changes(&self, after: &Cursor) -> impl Iterator<Item = (Cursor, ConfigChange<'_>)> {
         let start = match &after.key {
             Some(key) => Bound::Excluded((after.revision, key.clone())),
             // No key is empty, so this bound includes all of the next revision and none of the
@@ -124,8 +124,8 @@ impl Configuration {
                 start_revision: after.start_revision,
             };
             let change = match gone {
-                true => Change::Delete(key),
-                false => Change::Upsert(self.documents.get(key)?),
+                true => ConfigChange::Delete(key),
+                false => ConfigChange::Upsert(self.documents.get(key)?),
             };
             Some((cursor, change))
         })

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
-    BODY_BYTES_MAX, DOCUMENTS_MAX, KEY_BYTES_MAX, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, Put,
+    BODY_BYTES_MAX, ConfigPut, DOCUMENTS_MAX, KEY_BYTES_MAX, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX,
     TOTAL_BYTES_MAX, WRITER_BYTES_MAX, WRITERS_MAX,
 };
 
 /// Why a config Put is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PutRefusal {
-    /// Another client wrote as this writer.
+    /// The writer's revision is not the expected one, because another client wrote under the same
+    /// writer name.
     #[error(
         "the last change by {writer} is revision {revision}, not {expected}: somebody else wrote as {writer} meanwhile; look at \
          `postroad config status` and write again"
@@ -36,24 +37,24 @@ pub enum PutRefusal {
     },
     /// The Put is too large for one entry.
     #[error(
-        "a Put of {documents} changes and {octets} octets is too large; at most {PUT_DOCUMENTS_MAX} and {PUT_OCTETS_MAX}: split it"
+        "a Put of {documents} changes and {bytes} octets is too large; at most {PUT_DOCUMENTS_MAX} and {PUT_OCTETS_MAX}: split it"
     )]
     TooLarge {
         /// Number of upserts and deletes.
         documents: usize,
         /// Bytes of keys and bodies.
-        octets: usize,
+        bytes: usize,
     },
     /// The whole config would be too large.
     #[error(
-        "the configuration would have {documents} documents and {octets} octets; at most {DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
+        "the configuration would have {documents} documents and {bytes} octets; at most {DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
          some, or use a second cluster"
     )]
     Full {
         /// The resulting number of documents.
         documents: usize,
         /// The resulting size in bytes.
-        octets: usize,
+        bytes: usize,
     },
     /// There are too many writers.
     #[error(
@@ -74,7 +75,7 @@ fn is_valid_name(text: &str, max: usize) -> bool {
     !text.is_empty() && text.len() <= max && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-impl Put {
+impl ConfigPut {
     /// Validates the Put on its own, without the stored config.
     ///
     /// # Errors
@@ -88,10 +89,10 @@ impl Put {
             ));
         }
         let documents = self.upserts.len() + self.deletes.len();
-        let octets = self.upserts.iter().map(super::Document::size_bytes);
-        let octets: usize = octets.chain(self.deletes.iter().map(|key| key.len())).sum();
-        if documents > PUT_DOCUMENTS_MAX || octets > PUT_OCTETS_MAX {
-            return Err(PutRefusal::TooLarge { documents, octets });
+        let bytes = self.upserts.iter().map(super::Document::size_bytes);
+        let bytes: usize = bytes.chain(self.deletes.iter().map(|key| key.len())).sum();
+        if documents > PUT_DOCUMENTS_MAX || bytes > PUT_OCTETS_MAX {
+            return Err(PutRefusal::TooLarge { documents, bytes });
         }
         let mut seen = BTreeSet::new();
         for key in self.upserts.iter().map(|one| &one.key).chain(&self.deletes) {

@@ -17,21 +17,21 @@ fn document(key: &str, body: &str) -> Document {
 }
 
 /// Builds a Put with a content-derived digest, as the leader does.
-fn put(writer: &str, expected: u64, upserts: &[(&str, &str)]) -> Put {
-    let mut put = Put {
+fn put(writer: &str, expected: u64, upserts: &[(&str, &str)]) -> ConfigPut {
+    let mut put = ConfigPut {
         writer: writer.into(),
-        expected,
+        expected_revision: expected,
         upserts: upserts.iter().map(|(k, b)| document(k, b)).collect(),
         deletes: Vec::new(),
         complete: false,
         since: 0,
         digest: [0; 32],
     };
-    seal(&mut put);
+    update_digest(&mut put);
     put
 }
 
-fn seal(put: &mut Put) {
+fn update_digest(put: &mut ConfigPut) {
     use std::hash::{Hash, Hasher};
     let mut hasher = std::collections::hash_map::DefaultHasher::new();
     put.digest = [0; 32];
@@ -40,7 +40,7 @@ fn seal(put: &mut Put) {
 }
 
 #[test]
-fn another_writer_is_refused_by_name_and_changes_nothing() {
+fn put_to_another_writers_key_is_rejected() {
     let mut all = Configuration::default();
     all.apply(5, &put("operator", 0, &[("x", "1")])).unwrap();
     let before = all.clone();
@@ -149,17 +149,17 @@ fn total_size_is_bounded_and_replacing_frees_space() {
 }
 
 /// A watcher that reads one change at a time.
-struct Follower {
-    has: BTreeMap<String, Bytes>,
+struct TestWatcher {
+    documents: BTreeMap<String, Bytes>,
     cursor: Cursor,
     revision: u64,
 }
 
-impl Follower {
-    fn begin(all: &Configuration, from: u64, has: BTreeMap<String, Bytes>) -> Follower {
+impl TestWatcher {
+    fn begin(all: &Configuration, from: u64, has: BTreeMap<String, Bytes>) -> TestWatcher {
         let (cursor, whole) = all.start_watch(from);
-        Follower {
-            has: if whole { BTreeMap::new() } else { has },
+        TestWatcher {
+            documents: if whole { BTreeMap::new() } else { has },
             cursor,
             revision: 0,
         }
@@ -167,26 +167,26 @@ impl Follower {
 
     fn step(&mut self, all: &Configuration) {
         if all.is_cursor_expired(&self.cursor) {
-            *self = Follower::begin(all, 0, BTreeMap::new());
+            *self = TestWatcher::begin(all, 0, BTreeMap::new());
         }
         let Some((cursor, change)) = all.changes(&self.cursor).next() else {
             self.revision = all.revision();
             return;
         };
         match change {
-            Change::Upsert(held) => {
+            ConfigChange::Upsert(held) => {
                 let document = &held.document;
-                self.has
+                self.documents
                     .insert(document.key.to_string(), document.body.clone());
             }
-            Change::Delete(key) => drop(self.has.remove(&**key)),
+            ConfigChange::Delete(key) => drop(self.documents.remove(&**key)),
         }
         self.cursor = cursor;
     }
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Operation {
     Put {
         writer: usize,
         names: Vec<(u8, u8)>,
@@ -199,7 +199,7 @@ enum Act {
     Restart,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let names = prop::collection::vec((0u8..12, 0u8..3), 0..5);
     let deletes = prop::collection::vec(0u8..12, 0..4);
     let put = (
@@ -209,7 +209,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
         any::<bool>(),
         prop::bool::weighted(0.1),
     )
-        .prop_map(|(writer, names, deletes, complete, stale)| Act::Put {
+        .prop_map(|(writer, names, deletes, complete, stale)| Operation::Put {
             writer,
             names,
             deletes,
@@ -218,25 +218,25 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
         });
     let act = prop_oneof![
         4 => put,
-        6 => (0usize..2).prop_map(Act::Step),
-        1 => (0usize..2).prop_map(Act::Away),
-        1 => Just(Act::Restart),
+        6 => (0usize..2).prop_map(Operation::Step),
+        1 => (0usize..2).prop_map(Operation::Away),
+        1 => Just(Operation::Restart),
     ];
     prop::collection::vec(act, 1..80)
 }
 
 proptest! {
     #[test]
-    fn matches_map_model_and_watchers_converge(acts in acts()) {
+    fn matches_map_model_and_watchers_converge(acts in operations()) {
         let mut all = Configuration::default();
-        // Key to (writer, body).
+        // The model maps each key to its writer and body.
         let mut model: BTreeMap<String, (usize, Bytes)> = BTreeMap::new();
         let mut revisions = [0_u64; 2];
-        let mut followers: Vec<Follower> = (0..2).map(|_| Follower::begin(&all, 0, BTreeMap::new())).collect();
+        let mut followers: Vec<TestWatcher> = (0..2).map(|_| TestWatcher::begin(&all, 0, BTreeMap::new())).collect();
         for (index, act) in acts.into_iter().enumerate() {
             let index = index as u64 + 1;
             match act {
-                Act::Put { writer, names, deletes, complete, stale } => {
+                Operation::Put { writer, names, deletes, complete, stale } => {
                     let upserts: BTreeMap<String, String> =
                         names.iter().map(|(n, b)| (n.to_string(), b.to_string())).collect();
                     let some: Vec<(&str, &str)> = upserts.iter().map(|(k, b)| (k.as_str(), b.as_str())).collect();
@@ -246,7 +246,7 @@ proptest! {
                         .filter(|key| !upserts.contains_key(key)).collect();
                     one.deletes = deletes.iter().map(|key| format!("Kind/a/{key}").as_str().into()).collect();
                     one.complete = complete;
-                    seal(&mut one);
+                    update_digest(&mut one);
                     let mut named = upserts.keys().chain(&deletes).map(|key| format!("Kind/a/{key}"));
                     let foreign = named.any(|key| model.get(&key).is_some_and(|(of, _)| *of != writer));
                     let done = all.apply(index, &one);
@@ -263,22 +263,22 @@ proptest! {
                         model.insert(format!("Kind/a/{key}"), (writer, Bytes::from(body)));
                     }
                 }
-                Act::Step(index_of_follower) => followers[index_of_follower].step(&all),
-                Act::Away(index_of_follower) => {
-                    let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].has.clone());
+                Operation::Step(index_of_follower) => followers[index_of_follower].step(&all),
+                Operation::Away(index_of_follower) => {
+                    let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].documents.clone());
                     // A watcher can resume only from a fully received revision.
                     let whole = all.changes(&followers[index_of_follower].cursor).next().is_none();
-                    followers[index_of_follower] = Follower::begin(&all, if whole { revision } else { 0 }, has);
+                    followers[index_of_follower] = TestWatcher::begin(&all, if whole { revision } else { 0 }, has);
                 }
-                Act::Restart => {
+                Operation::Restart => {
                     all = Configuration::recovered(
                         all.documents().values().cloned(),
                         all.writers().iter().map(|(name, row)| (name.clone(), *row)),
                     );
                     for follower in &mut followers {
                         let whole = follower.revision == all.revision();
-                        let has = follower.has.clone();
-                        *follower = Follower::begin(&all, if whole { follower.revision } else { 0 }, has);
+                        let has = follower.documents.clone();
+                        *follower = TestWatcher::begin(&all, if whole { follower.revision } else { 0 }, has);
                     }
                 }
             }
@@ -290,7 +290,7 @@ proptest! {
             prop_assert_eq!(all.size_bytes(), bytes);
             for follower in &mut followers {
                 if follower.revision == all.revision() && follower.revision > 0 {
-                    prop_assert_eq!(&follower.has, &wanted);
+                    prop_assert_eq!(&follower.documents, &wanted);
                 }
             }
         }
@@ -299,7 +299,7 @@ proptest! {
                 follower.step(&all);
             }
             prop_assert_eq!(follower.revision, all.revision());
-            prop_assert_eq!(follower.has.len(), model.len());
+            prop_assert_eq!(follower.documents.len(), model.len());
         }
     }
 }
@@ -309,14 +309,14 @@ fn expired_tombstones_force_a_full_snapshot() {
     let mut all = Configuration::default();
     all.apply(1, &put("w", 0, &[("stays", "1"), ("early", "1")]))
         .unwrap();
-    let away = Follower::begin(
+    let away = TestWatcher::begin(
         &all,
         1,
         BTreeMap::from([("Kind/a/early".into(), Bytes::new())]),
     );
-    let mut slow = Follower::begin(&all, 0, BTreeMap::new());
+    let mut slow = TestWatcher::begin(&all, 0, BTreeMap::new());
     slow.step(&all);
-    assert!(slow.has.contains_key("Kind/a/early"));
+    assert!(slow.documents.contains_key("Kind/a/early"));
     let mut removal = put("w", 1, &[]);
     removal.deletes = vec!["Kind/a/early".into()];
     all.apply(2, &removal).unwrap();
@@ -342,5 +342,5 @@ fn expired_tombstones_force_a_full_snapshot() {
     for _ in 0..TOMBSTONES_MAX + 10 {
         slow.step(&all);
     }
-    assert_eq!(slow.has.keys().collect::<Vec<_>>(), ["Kind/a/stays"]);
+    assert_eq!(slow.documents.keys().collect::<Vec<_>>(), ["Kind/a/stays"]);
 }

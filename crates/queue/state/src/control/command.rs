@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Cluster, LeadershipPause, NodeRow};
-use crate::config::Put;
+use crate::config::ConfigPut;
 use crate::version;
 
 /// An entry of the control group.
@@ -64,7 +64,7 @@ pub enum ControlCommand {
         /// The node ID.
         node: u64,
         /// When the pause ends.
-        rest: LeadershipPause,
+        pause: LeadershipPause,
     },
     /// Allows a node to lead again.
     ResumeLeadership {
@@ -76,20 +76,20 @@ pub enum ControlCommand {
         /// 1, 3 or 5.
         factor: u32,
     },
-    /// From the next entry on the state machine behaves as this version.
+    /// Sets the state machine version from the next entry on.
     SetVersion {
         /// The new version.
         version: u32,
     },
-    /// Every replica digests the same state at this entry.
+    /// Makes every replica hash the same state at this entry, so that divergence can be detected.
     VerifyDigest {
         /// Key of the last document in the previous digest. Empty to start from the beginning.
         from: Arc<[u8]>,
-        /// How many documents.
+        /// Maximum number of config documents to hash.
         rows: u32,
     },
     /// Applies a writer's config change.
-    PutConfig(Arc<Put>),
+    PutConfig(Arc<ConfigPut>),
     /// An audit note that changes no state.
     Note {
         /// The note's author.
@@ -104,12 +104,12 @@ impl ControlCommand {
     /// the entry.
     pub fn min_version(&self) -> u32 {
         match self {
-            ControlCommand::SetVersion { version } => (*version).max(version::DOCUMENTS),
+            ControlCommand::SetVersion { version } => (*version).max(version::CONFIG_DOCUMENTS),
             ControlCommand::PutConfig(_)
             | ControlCommand::VerifyDigest { .. }
-            | ControlCommand::SetReplicationFactor { .. } => version::DOCUMENTS,
+            | ControlCommand::SetReplicationFactor { .. } => version::CONFIG_DOCUMENTS,
             ControlCommand::AnnounceNode { row, .. } if !row.machine.is_empty() => {
-                version::GATHERED_REPORTS
+                version::BATCHED_DSNS
             }
             _ => 1,
         }

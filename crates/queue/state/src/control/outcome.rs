@@ -2,10 +2,10 @@
 
 use super::{Cluster, NODES_MAX};
 
-/// What an entry of the control group did.
+/// An effect of applying a control group entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ControlEffect {
-    /// The cluster exists now.
+    /// The cluster was created.
     Created(Cluster),
     /// The cluster already existed, with these parameters.
     AlreadyCreated(Cluster),
@@ -49,13 +49,13 @@ pub enum ControlEffect {
         /// The node ID, or 0 for a replication factor change.
         node: u64,
         /// The reason for the rejection.
-        why: Refusal,
+        reason: MembershipError,
     },
 }
 
 /// Why a membership or replication factor change is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum MembershipError {
     /// The node ID is registered with a different disk.
     #[error(
         "node {node} was known with another disk: its log was lost or replaced. A node id names a disk and is never used \
@@ -67,7 +67,7 @@ pub enum Refusal {
         /// Highest id that was ever used.
         highest: u64,
     },
-    /// The id may have belonged to a node that is gone.
+    /// The node ID is not above the highest ever used, so it may have belonged to a removed node.
     #[error(
         "node id {node} is not known and not above {highest}, the highest ever used; start it with a new --node-id"
     )]
@@ -77,7 +77,7 @@ pub enum Refusal {
         /// Highest id that was ever used.
         highest: u64,
     },
-    /// Ids are 1 to 2^32 - 1.
+    /// The node ID is outside the valid range of 1 to 2^32 - 1.
     #[error("node id {node} is out of range: give 1 to 4294967295")]
     OutOfRange {
         /// The node ID.
@@ -118,9 +118,9 @@ pub enum Refusal {
     TooFewNodes {
         /// The node ID.
         node: u64,
-        /// The first group that has a replica there.
+        /// The first Raft group that would be left with too few replicas.
         group: u32,
-        /// Nodes that would be left.
+        /// Number of nodes that would remain.
         left: usize,
         /// The replication factor.
         factor: u32,

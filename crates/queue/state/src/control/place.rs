@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// A node as the planner sees it.
+/// A queue node, as seen by the replica placement planner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
     /// The node's zone. All nodes with an empty zone count as one zone.
@@ -38,7 +38,7 @@ pub struct Group {
 
 /// One placement step. Affects at most one replica of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum PlacementChange {
     /// Adds a replica to an under-replicated group.
     Add {
         /// The node that gets the replica.
@@ -66,7 +66,7 @@ pub struct PlacementMap {
     /// Groups by number.
     pub groups: BTreeMap<u32, Group>,
     /// The replication factor.
-    pub factor: usize,
+    pub replication_factor: usize,
 }
 
 /// Returns a cluster's initial placement. It depends only on the arguments, so all initial nodes
@@ -82,13 +82,13 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
     let mut map = PlacementMap {
         nodes: nodes.iter().map(|id| (*id, node.clone())).collect(),
         groups: (0..groups).map(|id| (id, Group::default())).collect(),
-        factor,
+        replication_factor: factor,
     };
     for id in 0..groups {
-        while let Some(node) = map.best_for(id, None)
+        while let Some(node) = map.best_target_node(id, None)
             && map.groups[&id].voters.len() < factor
         {
-            map.apply(id, Change::Add { node });
+            map.apply(id, PlacementChange::Add { node });
         }
     }
     for (id, leader) in map.leaders() {
@@ -101,7 +101,7 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
 
 impl PlacementMap {
     /// Returns the best step for a group not in `busy`, or `None` if nothing can be improved now.
-    pub fn next_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
+    pub fn next_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
         let idle = || self.groups.iter().filter(|(id, _)| !busy.contains(*id));
         idle()
             .find_map(|(id, group)| Some((*id, self.repair(*id, group)?)))
@@ -110,18 +110,18 @@ impl PlacementMap {
     }
 
     /// Applies a step to a group.
-    pub fn apply(&mut self, group: u32, change: Change) {
+    pub fn apply(&mut self, group: u32, change: PlacementChange) {
         let Some(group) = self.groups.get_mut(&group) else {
             return;
         };
         match change {
-            Change::Add { node } => {
+            PlacementChange::Add { node } => {
                 group.voters.insert(node);
             }
-            Change::Remove { node } => {
+            PlacementChange::Remove { node } => {
                 group.voters.remove(&node);
             }
-            Change::Replace { old, new } => {
+            PlacementChange::Replace { old, new } => {
                 group.voters.remove(&old);
                 group.voters.insert(new);
             }
@@ -182,7 +182,7 @@ impl PlacementMap {
 
     /// Picks the node for an additional replica, ignoring the replica on `without`. Prefers the
     /// least used machine, then zone, then node.
-    fn best_for(&self, id: u32, without: Option<u64>) -> Option<u64> {
+    fn best_target_node(&self, id: u32, without: Option<u64>) -> Option<u64> {
         let mut group = self.groups.get(&id)?.clone();
         if let Some(node) = without {
             group.voters.remove(&node);
@@ -200,19 +200,21 @@ impl PlacementMap {
     }
 
     /// Returns a step that fixes a replica on a node that must have none, or a wrong replica count.
-    fn repair(&self, id: u32, group: &Group) -> Option<Change> {
-        let surplus = group.voters.len() > self.factor;
+    fn repair(&self, id: u32, group: &Group) -> Option<PlacementChange> {
+        let surplus = group.voters.len() > self.replication_factor;
         if let Some(&old) = group.voters.iter().find(|voter| !self.can_host(**voter)) {
             // If there is no target, the replica stays. A group is never left under-replicated.
             return match surplus {
-                true => Some(Change::Remove { node: old }),
+                true => Some(PlacementChange::Remove { node: old }),
                 false => self
-                    .best_for(id, Some(old))
-                    .map(|new| Change::Replace { old, new }),
+                    .best_target_node(id, Some(old))
+                    .map(|new| PlacementChange::Replace { old, new }),
             };
         }
-        if group.voters.len() < self.factor {
-            return self.best_for(id, None).map(|node| Change::Add { node });
+        if group.voters.len() < self.replication_factor {
+            return self
+                .best_target_node(id, None)
+                .map(|node| PlacementChange::Add { node });
         }
         if surplus {
             let held = self.replica_counts();
@@ -228,13 +230,13 @@ impl PlacementMap {
                 )
             };
             let node = group.voters.iter().max_by_key(|voter| rank(voter)).copied();
-            return node.map(|node| Change::Remove { node });
+            return node.map(|node| PlacementChange::Remove { node });
         }
         None
     }
 
     /// Returns a step that moves a replica out of a shared machine or zone into a less crowded one.
-    fn spread(&self, id: u32, group: &Group) -> Option<Change> {
+    fn spread(&self, id: u32, group: &Group) -> Option<PlacementChange> {
         let held = self.replica_counts();
         let voters = group.voters.iter();
         let mut crowded: Vec<((usize, usize), usize, u64)> = voters
@@ -242,9 +244,9 @@ impl PlacementMap {
             .collect();
         crowded.sort_unstable_by(|a, b| b.cmp(a));
         crowded.into_iter().find_map(|(colocated, _, old)| {
-            let new = self.best_for(id, Some(old))?;
+            let new = self.best_target_node(id, Some(old))?;
             (self.colocated_without(group, new, old) < colocated)
-                .then_some(Change::Replace { old, new })
+                .then_some(PlacementChange::Replace { old, new })
         })
     }
 
@@ -258,7 +260,7 @@ impl PlacementMap {
 
     /// Returns a step that moves a replica to a node with at least two fewer, without worsening
     /// machine or zone spread.
-    fn rebalance(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
+    fn rebalance(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
         let held = self.replica_counts();
         let hosts = held.iter().filter(|(id, _)| self.can_host(**id));
         let mut nodes: Vec<(usize, u64)> = hosts.map(|(id, held)| (*held, *id)).collect();
@@ -278,7 +280,7 @@ impl PlacementMap {
             };
             let mut idle = self.groups.iter().filter(|(id, _)| !busy.contains(*id));
             let (id, _) = idle.find(|(_, group)| fits(group))?;
-            Some((*id, Change::Replace { old, new }))
+            Some((*id, PlacementChange::Replace { old, new }))
         })
     }
 
@@ -289,7 +291,7 @@ impl PlacementMap {
         let mut led: BTreeMap<u64, usize> = self.nodes.keys().map(|id| (*id, 0)).collect();
         let mut leaders = BTreeMap::new();
         for (id, group) in &self.groups {
-            if self.candidates(group).contains(&group.leader) {
+            if self.leader_candidates(group).contains(&group.leader) {
                 *led.entry(group.leader).or_default() += 1;
                 leaders.insert(*id, group.leader);
             }
@@ -298,8 +300,8 @@ impl PlacementMap {
             if leaders.contains_key(id) {
                 continue;
             }
-            let candidates = self.candidates(group).into_iter();
-            if let Some((count, leader)) = candidates.map(|node| (led[&node], node)).min() {
+            let leader_candidates = self.leader_candidates(group).into_iter();
+            if let Some((count, leader)) = leader_candidates.map(|node| (led[&node], node)).min() {
                 led.insert(leader, count + 1);
                 leaders.insert(*id, leader);
             }
@@ -315,7 +317,7 @@ impl PlacementMap {
         leaders
     }
 
-    fn candidates(&self, group: &Group) -> Vec<u64> {
+    fn leader_candidates(&self, group: &Group) -> Vec<u64> {
         let known = |id: &&u64| self.nodes.contains_key(*id);
         let willing = |id: &&u64| self.nodes.get(*id).is_some_and(|node| node.can_lead);
         let best: Vec<u64> = group.voters.iter().filter(willing).copied().collect();
@@ -354,7 +356,7 @@ impl PlacementMap {
                     .iter()
                     .filter(|(id, _)| leaders.get(id) == Some(&at))
                 {
-                    for to in self.candidates(group) {
+                    for to in self.leader_candidates(group) {
                         if seen.insert(to) {
                             predecessors.insert(to, (*id, at));
                             queue.push_back(to);
@@ -369,7 +371,7 @@ impl PlacementMap {
 
 impl super::ControlState {
     /// Builds the placement planner's input.
-    pub fn map(&self) -> PlacementMap {
+    pub fn placement_map(&self) -> PlacementMap {
         let is_exhausted = |id: u64| {
             let mut counts = self
                 .placement_counts
@@ -396,7 +398,7 @@ impl super::ControlState {
         PlacementMap {
             nodes: self.nodes.iter().map(node).collect(),
             groups: groups.collect(),
-            factor: self
+            replication_factor: self
                 .cluster
                 .map_or(0, |cluster| cluster.replication_factor as usize),
         }

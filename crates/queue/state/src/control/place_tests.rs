@@ -15,7 +15,7 @@ fn node(zone: &str) -> Node {
     }
 }
 
-fn spread(counts: &BTreeMap<u64, usize>, of: impl Fn(u64) -> bool) -> usize {
+fn count_range(counts: &BTreeMap<u64, usize>, of: impl Fn(u64) -> bool) -> usize {
     let counts: Vec<usize> = counts
         .iter()
         .filter(|(id, _)| of(**id))
@@ -27,7 +27,7 @@ fn spread(counts: &BTreeMap<u64, usize>, of: impl Fn(u64) -> bool) -> usize {
     }
 }
 
-fn led(map: &PlacementMap, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize> {
+fn leader_counts(map: &PlacementMap, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize> {
     let mut led: BTreeMap<u64, usize> = map.nodes.keys().map(|id| (*id, 0)).collect();
     for leader in leaders.values() {
         *led.entry(*leader).or_default() += 1;
@@ -36,7 +36,7 @@ fn led(map: &PlacementMap, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize>
 }
 
 /// Generates an initial placement, then adds nodes with zones and marks some for removal.
-fn cluster() -> impl Strategy<Value = PlacementMap> {
+fn placement_strategy() -> impl Strategy<Value = PlacementMap> {
     let factor = prop_oneof![Just(1_usize), Just(3), Just(5)];
     let zones = prop_oneof![Just(1_usize), 1..5_usize];
     (
@@ -74,29 +74,29 @@ fn minimal_moves(before: &PlacementMap, after: &PlacementMap) -> usize {
 
 proptest! {
     #[test]
-    fn converges_to_full_replication_on_remaining_nodes(map in cluster()) {
+    fn converges_to_full_replication_on_remaining_nodes(map in placement_strategy()) {
         let (end, _) = map.desired();
         prop_assert_eq!(end.next_step(&BTreeSet::new()), None);
         for group in end.groups.values() {
-            prop_assert_eq!(group.voters.len(), map.factor);
+            prop_assert_eq!(group.voters.len(), map.replication_factor);
             prop_assert!(group.voters.iter().all(|voter| end.nodes[voter].can_host));
         }
     }
 
     #[test]
-    fn no_step_leaves_a_group_with_fewer_copies(map in cluster()) {
+    fn no_step_leaves_a_group_with_fewer_copies(map in placement_strategy()) {
         let mut map = map;
         while let Some((id, change)) = map.next_step(&BTreeSet::new()) {
             let before = map.groups[&id].voters.len();
             map.apply(id, change);
-            prop_assert!(map.groups[&id].voters.len() >= before.min(map.factor));
-            prop_assert!(map.groups[&id].voters.len() <= before.max(map.factor));
+            prop_assert!(map.groups[&id].voters.len() >= before.min(map.replication_factor));
+            prop_assert!(map.groups[&id].voters.len() <= before.max(map.replication_factor));
         }
     }
 
     #[test]
     fn busy_groups_are_skipped_and_planning_terminates(
-        map in cluster(), seed in any::<u64>()
+        map in placement_strategy(), seed in any::<u64>()
     ) {
         let (mut map, mut turn, mut idle) = (map, seed, 0);
         for _ in 0..10_000 {
@@ -117,7 +117,7 @@ proptest! {
     }
 
     #[test]
-    fn zones_share_as_evenly_as_their_nodes_allow(map in cluster()) {
+    fn replicas_spread_evenly_across_zones(map in placement_strategy()) {
         let (end, _) = map.desired();
         for group in end.groups.values() {
             for old in &group.voters {
@@ -131,13 +131,13 @@ proptest! {
         }
         for zone in end.nodes.values().map(|node| node.zone.clone()).collect::<BTreeSet<_>>() {
             let of = |id: u64| end.nodes[&id].can_host && end.nodes[&id].zone == zone;
-            prop_assert!(spread(&end.replica_counts(), of) <= 1);
+            prop_assert!(count_range(&end.replica_counts(), of) <= 1);
         }
     }
 
     #[test]
-    fn copies_are_on_different_machines_whenever_there_are_enough(
-        map in cluster(), machines in 1..9_u64, one_each in any::<bool>()
+    fn replicas_use_distinct_machines_if_possible(
+        map in placement_strategy(), machines in 1..9_u64, one_each in any::<bool>()
     ) {
         let mut map = map;
         for (id, node) in &mut map.nodes {
@@ -150,19 +150,19 @@ proptest! {
         let machines_of = |ids: &mut dyn Iterator<Item = u64>| ids.map(|id| end.nodes[&id].machine.clone()).collect::<BTreeSet<_>>().len();
         let there = machines_of(&mut end.nodes.iter().filter(|(_, node)| node.can_host).map(|(id, _)| *id));
         for group in end.groups.values() {
-            prop_assert_eq!(group.voters.len(), end.factor);
+            prop_assert_eq!(group.voters.len(), end.replication_factor);
             let used = machines_of(&mut group.voters.iter().copied());
-            prop_assert_eq!(used, there.min(end.factor), "{:?}", group);
+            prop_assert_eq!(used, there.min(end.replication_factor), "{:?}", group);
         }
     }
 
     #[test]
-    fn without_zones_placement_is_balanced_with_minimal_moves(map in cluster()) {
+    fn without_zones_placement_is_balanced_with_minimal_moves(map in placement_strategy()) {
         let mut map = map;
         map.nodes.values_mut().for_each(|node| node.zone = "".into());
         let (mut end, steps) = map.desired();
         let of = |id: u64| map.nodes[&id].can_host;
-        prop_assert!(spread(&end.replica_counts(), of) <= 1);
+        prop_assert!(count_range(&end.replica_counts(), of) <= 1);
         let go = |id: &u64| !map.nodes[id].can_host;
         let forced = map.groups.values().flat_map(|group| &group.voters).filter(|id| go(id)).count();
         let least = minimal_moves(&map, &end);
@@ -170,7 +170,7 @@ proptest! {
         prop_assert!((least..=least + forced).contains(&steps), "{} steps, {} are needed", steps, least);
         let leaders = end.leaders();
         prop_assert_eq!(leaders.len(), end.groups.len());
-        prop_assert!(spread(&led(&end, &leaders), of) <= 1, "{:?}", led(&end, &leaders));
+        prop_assert!(count_range(&leader_counts(&end, &leaders), of) <= 1, "{:?}", leader_counts(&end, &leaders));
         for (id, leader) in &leaders {
             prop_assert!(end.groups[id].voters.contains(leader));
             end.groups.get_mut(id).unwrap().leader = *leader;
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn ineligible_node_leads_only_as_last_resort(map in cluster(), rests in 1..12_u64) {
+    fn ineligible_node_leads_only_as_last_resort(map in placement_strategy(), rests in 1..12_u64) {
         let (mut end, _) = map.desired();
         end.nodes.entry(rests).and_modify(|node| node.can_lead = false);
         for (id, leader) in end.leaders() {
@@ -194,13 +194,18 @@ fn three_nodes_become_six_by_the_fewest_moves() {
     let mut map = initial_map(&[1, 2, 3], 17, 3);
     map.nodes.extend((4..=6).map(|id| (id, node(""))));
     let (end, steps) = map.desired();
-    // 51 replicas on six nodes: 8 or 9 each, and the fewest moves leave 9 on those that had 17.
+    // There are 51 replicas for six nodes, so each gets 8 or 9. The fewest moves leave 9 on each
+    // original node.
     assert_eq!(steps, 24);
-    assert_eq!(spread(&end.replica_counts(), |_| true), 1);
-    assert_eq!(spread(&led(&end, &end.leaders()), |_| true), 1);
+    assert_eq!(count_range(&end.replica_counts(), |_| true), 1);
+    assert_eq!(
+        count_range(&leader_counts(&end, &end.leaders()), |_| true),
+        1
+    );
 }
 
-/// Four pods on three machines: no group may have two copies on the machine with two of them.
+/// With four nodes on three machines, no group may have replicas on both nodes that share a
+/// machine.
 #[test]
 fn colocated_nodes_share_no_group_if_avoidable() {
     let mut map = initial_map(&[1, 2, 3, 4], 16, 3);
@@ -245,7 +250,7 @@ fn unavailable_node_keeps_replicas_but_gets_no_new_ones() {
         .entry(6)
         .and_modify(|node| node.accepts_replicas = true);
     let (mut even, _) = back.desired();
-    assert!(spread(&even.replica_counts(), |id| id != 5) <= 1);
+    assert!(count_range(&even.replica_counts(), |id| id != 5) <= 1);
     even.nodes
         .entry(6)
         .and_modify(|node| node.accepts_replicas = false);
@@ -256,7 +261,10 @@ fn unavailable_node_keeps_replicas_but_gets_no_new_ones() {
 fn initial_three_node_map_has_round_robin_leaders() {
     let map = initial_map(&[1, 2, 3], 5, 3);
     assert!(map.groups.values().all(|group| group.voters.len() == 3));
-    assert_eq!(spread(&led(&map, &map.leaders()), |_| true), 1);
+    assert_eq!(
+        count_range(&leader_counts(&map, &map.leaders()), |_| true),
+        1
+    );
     assert_eq!(
         map.leaders().into_values().collect::<Vec<_>>(),
         [1, 2, 3, 1, 2]
@@ -266,13 +274,13 @@ fn initial_three_node_map_has_round_robin_leaders() {
 #[test]
 fn replication_factor_can_grow_and_shrink() {
     let mut map = initial_map(&[1, 2, 3, 4, 5], 4, 3);
-    map.factor = 5;
+    map.replication_factor = 5;
     let (mut five, steps) = map.desired();
     assert_eq!(steps, 8);
-    five.factor = 1;
+    five.replication_factor = 1;
     let (one, _) = five.desired();
     assert!(one.groups.values().all(|group| group.voters.len() == 1));
-    assert!(spread(&one.replica_counts(), |_| true) <= 1);
+    assert!(count_range(&one.replica_counts(), |_| true) <= 1);
 }
 
 /// When reducing the replication factor, the remaining replicas must not be on the dead node.
@@ -284,7 +292,7 @@ fn surplus_replicas_leave_unavailable_nodes_first() {
             .entry(dead)
             .and_modify(|node| node.accepts_replicas = false);
         for factor in [3, 1] {
-            map.factor = factor;
+            map.replication_factor = factor;
             (map, _) = map.desired();
             let on_dead = |group: &Group| group.voters.contains(&dead);
             assert!(!map.groups.values().any(on_dead), "{dead}: {map:?}");

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn row(disk: u8) -> NodeRow {
+fn node_row(disk: u8) -> NodeRow {
     NodeRow {
         incarnation: [disk; 16],
         peer_address: "a:7000".into(),
@@ -13,7 +13,7 @@ fn row(disk: u8) -> NodeRow {
 }
 
 fn announce(state: &mut ControlState, node: u64, disk: u8) -> ControlEffect {
-    let row = row(disk);
+    let row = node_row(disk);
     state
         .apply(&ControlCommand::AnnounceNode { node, row })
         .remove(0)
@@ -33,16 +33,16 @@ fn remove(state: &mut ControlState, node: u64) -> ControlEffect {
     state.apply(&ControlCommand::RemoveNode { node }).remove(0)
 }
 
-fn copies(state: &mut ControlState, factor: u32) -> ControlEffect {
+fn set_replication_factor(state: &mut ControlState, factor: u32) -> ControlEffect {
     let command = ControlCommand::SetReplicationFactor { factor };
     state.apply(&command).remove(0)
 }
 
 fn place(state: &mut ControlState, group: u32, voters: &[u64]) -> Vec<ControlEffect> {
-    place_from(state, group, voters, true)
+    place_with_settled(state, group, voters, true)
 }
 
-fn place_from(
+fn place_with_settled(
     state: &mut ControlState,
     group: u32,
     voters: &[u64],
@@ -58,7 +58,7 @@ fn place_from(
     state.apply(&command)
 }
 
-fn created(initial_nodes: &[u64]) -> ControlState {
+fn created_cluster(initial_nodes: &[u64]) -> ControlState {
     let mut state = ControlState::default();
     let cluster = Cluster {
         id: [7; 16],
@@ -73,8 +73,8 @@ fn created(initial_nodes: &[u64]) -> ControlState {
     state
 }
 
-fn three() -> ControlState {
-    let mut state = created(&[1, 2, 3]);
+fn three_node_cluster() -> ControlState {
+    let mut state = created_cluster(&[1, 2, 3]);
     for node in [3, 1, 2] {
         let announced = ControlEffect::Announced { node };
         assert_eq!(announce(&mut state, node, node as u8), announced);
@@ -84,7 +84,7 @@ fn three() -> ControlState {
 
 #[test]
 fn the_first_create_wins() {
-    let mut state = created(&[]);
+    let mut state = created_cluster(&[]);
     let first = state.cluster.expect("created");
     let create = ControlCommand::CreateCluster {
         cluster: Cluster {
@@ -94,71 +94,75 @@ fn the_first_create_wins() {
         initial_nodes: vec![1],
     };
     assert_eq!(state.apply(&create), [ControlEffect::AlreadyCreated(first)]);
-    assert_eq!((state.cluster, state.expected.len()), (Some(first), 0));
+    assert_eq!(
+        (state.cluster, state.unannounced_nodes.len()),
+        (Some(first), 0)
+    );
 }
 
 #[test]
 fn wiped_reused_and_unadded_nodes_are_rejected() {
-    let mut state = three();
-    let refused = |node, why| ControlEffect::Refused { node, why };
+    let mut state = three_node_cluster();
+    let refused = |node, reason| ControlEffect::Refused { node, reason };
     let (node, highest) = (3, 3);
     assert_eq!(
         announce(&mut state, 3, 3),
         ControlEffect::Announced { node }
     );
-    let other = Refusal::DiskMismatch { node, highest };
+    let other = MembershipError::DiskMismatch { node, highest };
     assert_eq!(announce(&mut state, 3, 2), refused(3, other));
-    let unknown = Refusal::NotAdded { node: 4 };
+    let unknown = MembershipError::NotAdded { node: 4 };
     assert_eq!(announce(&mut state, 4, 2), refused(4, unknown));
     add(&mut state, 9);
-    let reused = Refusal::Reused {
+    let reused = MembershipError::Reused {
         node: 4,
         highest: 9,
     };
     assert_eq!(announce(&mut state, 4, 2), refused(4, reused));
     assert_eq!(add(&mut state, 4), refused(4, reused));
-    let why = Refusal::OutOfRange { node: 0 };
-    assert_eq!(announce(&mut state, 0, 0), refused(0, why));
+    let reason = MembershipError::OutOfRange { node: 0 };
+    assert_eq!(announce(&mut state, 0, 0), refused(0, reason));
 }
 
 #[test]
 fn announcement_before_cluster_creation_is_rejected() {
-    let why = Refusal::NoCluster { node: 1 };
+    let reason = MembershipError::NoCluster { node: 1 };
     assert_eq!(
         announce(&mut ControlState::default(), 1, 1),
-        ControlEffect::Refused { node: 1, why }
+        ControlEffect::Refused { node: 1, reason }
     );
 }
 
 #[test]
 fn node_joins_after_add_and_announcement() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     let added = ControlEffect::Added { node: 4 };
     assert_eq!(add(&mut state, 4), added);
     assert!(
-        !state.map().nodes[&4].can_host,
+        !state.placement_map().nodes[&4].can_host,
         "nobody has heard of it yet"
     );
     assert_eq!(
         announce(&mut state, 4, 4),
         ControlEffect::Announced { node: 4 }
     );
-    assert!(state.map().nodes[&4].can_host);
+    assert!(state.placement_map().nodes[&4].can_host);
     assert_eq!(&*state.nodes[&4].zone, "z", "what was said for it stays");
     assert_eq!(add(&mut state, 4), added, "it may be said twice");
     assert_eq!(&*state.nodes[&4].peer_address, "n:7000");
 }
 
 #[test]
-fn never_fewer_nodes_than_copies() {
-    let mut state = three();
-    let ControlEffect::Refused { why, .. } = remove(&mut state, 2) else {
+fn removal_below_replication_factor_is_rejected() {
+    let mut state = three_node_cluster();
+    let ControlEffect::Refused { reason, .. } = remove(&mut state, 2) else {
         panic!("three copies need three nodes");
     };
     assert!(
-        why.to_string()
+        reason
+            .to_string()
             .contains("2 node(s) for the 3 copies of the control group"),
-        "{why}"
+        "{reason}"
     );
     add(&mut state, 4);
     assert!(
@@ -172,7 +176,7 @@ fn never_fewer_nodes_than_copies() {
         ControlEffect::Leaving { node: 2 },
         "said twice"
     );
-    let map = state.map();
+    let map = state.placement_map();
     assert_eq!(
         (map.nodes[&2].can_host, map.nodes[&2].can_lead),
         (false, false)
@@ -182,24 +186,28 @@ fn never_fewer_nodes_than_copies() {
         ControlEffect::Refused { .. }
     ));
     // Node 4 has no replicas yet, but is the target for those of node 2.
-    let ControlEffect::Refused { why, .. } = remove(&mut state, 4) else {
+    let ControlEffect::Refused { reason, .. } = remove(&mut state, 4) else {
         panic!("2 could never leave");
     };
     assert!(
-        why.to_string()
+        reason
+            .to_string()
             .contains("2 node(s) for the 3 copies of the control group"),
-        "{why}"
+        "{reason}"
     );
-    let why = Refusal::Leaving {
+    let reason = MembershipError::Leaving {
         node: 2,
         highest: 4,
     };
-    assert_eq!(add(&mut state, 2), ControlEffect::Refused { node: 2, why });
+    assert_eq!(
+        add(&mut state, 2),
+        ControlEffect::Refused { node: 2, reason }
+    );
 }
 
 #[test]
 fn node_is_forgotten_after_last_replica_and_id_is_not_reused() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     add(&mut state, 4);
     announce(&mut state, 4, 4);
     remove(&mut state, 2);
@@ -211,11 +219,14 @@ fn node_is_forgotten_after_last_replica_and_id_is_not_reused() {
     assert_eq!(state.apply(&forget), [ControlEffect::Gone { node: 2 }]);
     assert_eq!(state.apply(&forget), []);
     assert_eq!(remove(&mut state, 2), ControlEffect::Gone { node: 2 });
-    let why = Refusal::Reused {
+    let reason = MembershipError::Reused {
         node: 2,
         highest: 4,
     };
-    assert_eq!(add(&mut state, 2), ControlEffect::Refused { node: 2, why });
+    assert_eq!(
+        add(&mut state, 2),
+        ControlEffect::Refused { node: 2, reason }
+    );
     assert!(matches!(
         remove(&mut state, 7),
         ControlEffect::Refused { .. }
@@ -224,7 +235,7 @@ fn node_is_forgotten_after_last_replica_and_id_is_not_reused() {
 
 #[test]
 fn a_replica_that_comes_back_is_a_new_peer() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     let old = state.groups[&1].peer_on(2);
     place(&mut state, 1, &[1, 3]);
     place(&mut state, 1, &[1, 2, 3]);
@@ -241,11 +252,11 @@ fn a_replica_that_comes_back_is_a_new_peer() {
 /// ID.
 #[test]
 fn aborted_move_keeps_the_peer_id() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     add(&mut state, 4);
     announce(&mut state, 4, 4);
     place(&mut state, 1, &[1, 2, 4]);
-    place_from(&mut state, 1, &[1, 2, 3], false);
+    place_with_settled(&mut state, 1, &[1, 2, 3], false);
     assert_eq!(state.groups[&1].peer_on(3), Some(peer_id(3, 0)));
     place(&mut state, 1, &[1, 2, 4]);
     assert_eq!(
@@ -257,7 +268,7 @@ fn aborted_move_keeps_the_peer_id() {
 
 #[test]
 fn first_of_two_concurrent_placements_wins() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     let late = ControlCommand::Place {
         group: 1,
         version: state.groups[&1].version,
@@ -275,57 +286,81 @@ fn first_of_two_concurrent_placements_wins() {
 
 #[test]
 fn paused_node_does_not_lead() {
-    let mut state = three();
+    let mut state = three_node_cluster();
     let rest = LeadershipPause {
         process: 7,
         until_ms: 9,
     };
-    state.apply(&ControlCommand::PauseLeadership { node: 1, rest });
-    assert!(state.map().leaders().values().all(|leader| *leader != 1));
+    state.apply(&ControlCommand::PauseLeadership {
+        node: 1,
+        pause: rest,
+    });
+    assert!(
+        state
+            .placement_map()
+            .leaders()
+            .values()
+            .all(|leader| *leader != 1)
+    );
     state.apply(&ControlCommand::ResumeLeadership { node: 1 });
-    assert!(state.map().leaders().values().any(|leader| *leader == 1));
+    assert!(
+        state
+            .placement_map()
+            .leaders()
+            .values()
+            .any(|leader| *leader == 1)
+    );
 }
 
 #[test]
 fn initial_members_ignore_replication_factor_changes() {
-    let mut state = three();
-    let first = state.first_groups();
+    let mut state = three_node_cluster();
+    let first = state.initial_groups();
     assert_eq!(first, state.groups);
     for node in [4, 5] {
         add(&mut state, node);
         announce(&mut state, node, node as u8);
     }
-    assert_eq!(copies(&mut state, 5), ControlEffect::Copies { factor: 5 });
-    assert_eq!(state.first_groups(), first);
-    assert_eq!(copies(&mut state, 1), ControlEffect::Copies { factor: 1 });
-    assert_eq!(state.first_groups(), first);
+    assert_eq!(
+        set_replication_factor(&mut state, 5),
+        ControlEffect::Copies { factor: 5 }
+    );
+    assert_eq!(state.initial_groups(), first);
+    assert_eq!(
+        set_replication_factor(&mut state, 1),
+        ControlEffect::Copies { factor: 1 }
+    );
+    assert_eq!(state.initial_groups(), first);
 }
 
 #[test]
 fn replication_factor_change_is_validated_and_planned() {
-    let mut state = three();
-    let refused = |why| ControlEffect::Refused { node: 0, why };
+    let mut state = three_node_cluster();
+    let refused = |reason| ControlEffect::Refused { node: 0, reason };
     for factor in [0, 2, 4, 7] {
         assert_eq!(
-            copies(&mut state, factor),
-            refused(Refusal::BadFactor { factor })
+            set_replication_factor(&mut state, factor),
+            refused(MembershipError::BadFactor { factor })
         );
     }
-    let few = Refusal::TooFewNodesForFactor {
+    let few = MembershipError::TooFewNodesForFactor {
         factor: 5,
         nodes: 3,
     };
-    assert_eq!(copies(&mut state, 5), refused(few));
+    assert_eq!(set_replication_factor(&mut state, 5), refused(few));
     assert!(few.to_string().contains("need 5 nodes, and 3 can have one"));
     for node in [4, 5] {
         add(&mut state, node);
         announce(&mut state, node, node as u8);
     }
     for factor in [5, 1, 3] {
-        assert_eq!(copies(&mut state, factor), ControlEffect::Copies { factor });
-        // One replica of one group at a time.
-        while let Some((id, change)) = state.map().next_step(&BTreeSet::new()) {
-            let mut map = state.map();
+        assert_eq!(
+            set_replication_factor(&mut state, factor),
+            ControlEffect::Copies { factor }
+        );
+        // Apply the planner's steps and check that each changes at most one replica of one group.
+        while let Some((id, change)) = state.placement_map().next_step(&BTreeSet::new()) {
+            let mut map = state.placement_map();
             let before = map.groups[&id].voters.clone();
             map.apply(id, change);
             let after: Vec<u64> = map.groups[&id].voters.iter().copied().collect();

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use message::Destination;
 
 use super::lane::{Lane, LaneId, first_lane_key};
-use super::ring::Ring;
+use super::ring::LaneRoundRobin;
 use crate::{ItemId, LaneKey, Timestamp};
 
-/// Default maximum of unsettled items per lane for a consumer.
+/// Default maximum number of unsettled items that a delivery node holds per lane (tenant, class and
+/// destination).
 pub const WINDOW_ITEMS: u32 = 20;
 
-/// Maximum destinations for which a consumer can set flow control. Further ones use the defaults.
+/// Maximum number of destinations for which a delivery node can set flow control. Further
+/// destinations use the defaults.
 pub const FLOWS_MAX: usize = 100_000;
 
 /// A lane that holds some of a consumer's byte credit gets more only while it holds at most a
@@ -24,42 +26,45 @@ pub const FLOWS_MAX: usize = 100_000;
 /// size, unless its destination's lanes together hold more than the remainder.
 pub const BYTE_SHARE_DIVISOR: u64 = 4;
 
-/// A consumer's flow control settings for one destination.
+/// A delivery node's flow control settings for one destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Flow {
+struct FlowControl {
     /// Maximum unsettled items per lane.
     window: Option<u32>,
-    busy: Option<Timestamp>,
-    /// Whether the destination is busy because its hosts said so, rather than being unreachable.
+    busy_until: Option<Timestamp>,
+    /// Whether the destination is busy because its hosts are deferring mail, rather than because
+    /// they are unreachable.
     is_reachable: bool,
     /// Human-readable reason why the destination is busy.
     reason: Option<Arc<str>>,
 }
 
-/// A consumer's unsettled items in one lane.
+/// The count and size of the unsettled items that a delivery node holds for one lane (tenant, class
+/// and destination).
 #[derive(Clone, Copy, Debug, Default)]
-struct Load {
+struct LaneLoad {
     items: u32,
     /// Bytes charged to the credit.
     size_bytes: u64,
 }
 
-/// A lane from which a consumer gets no items until the park ends.
+/// A pause during which a delivery node gets no items of one lane (tenant, class and destination).
 #[derive(Debug)]
-pub(super) struct Park {
+pub(super) struct LanePause {
     pub(super) until: Timestamp,
     /// Human-readable reason. May be empty.
     pub(super) reason: Arc<str>,
 }
 
-/// Whether an item of a lane may go to a consumer.
+/// Whether a delivery node can take another item of a lane (one tenant's mail of one class for one
+/// destination).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LaneCapacity {
     Open,
-    /// The consumer is disconnected or does not take this class, the lane is busy or parked, or its
-    /// window is full.
+    /// The delivery node is disconnected, does not take this class, has paused the lane or its
+    /// destination, or holds the lane's maximum of unsettled items.
     Closed,
-    /// The lane or its destination holds too much of the byte credit.
+    /// The lane or its destination already holds too much of the delivery node's byte capacity.
     NoByteCredit,
 }
 
@@ -69,19 +74,20 @@ pub(super) struct Consumer {
     connected: bool,
     /// Accepted mail classes. Empty means all.
     classes: Vec<Arc<str>>,
-    pub(super) ring: Ring,
-    flows: BTreeMap<Destination, Flow>,
-    /// Each is in the scheduler's `parks` too.
-    pub(super) parks: BTreeMap<LaneKey, Park>,
+    pub(super) ring: LaneRoundRobin,
+    flows: BTreeMap<Destination, FlowControl>,
+    /// The lanes that this session has paused. Each is also in the scheduler's time-ordered
+    /// `parks`.
+    pub(super) parks: BTreeMap<LaneKey, LanePause>,
     /// Totals of `unsettled` per lane.
-    loads: BTreeMap<LaneKey, Load>,
+    loads: BTreeMap<LaneKey, LaneLoad>,
     /// Total bytes in `loads`.
     size_bytes: u64,
     /// The lane and charged bytes of each unsettled item. Items leased by an earlier leader charge
     /// nothing, since they were deducted before this leader got any credit.
     unsettled: BTreeMap<ItemId, (LaneKey, u64)>,
-    /// Lanes removed from the ring for lack of byte credit, each with a sequence number. They
-    /// return in that order.
+    /// Lanes removed from the round-robin ring for lack of byte capacity, each with a sequence
+    /// number that sets the order in which they return.
     credit_blocked: BTreeMap<LaneKey, u64>,
     block_sequence: u64,
 }
@@ -99,7 +105,7 @@ impl Consumer {
 
     pub(super) fn disconnect(&mut self) {
         self.connected = false;
-        self.ring = Ring::default();
+        self.ring = LaneRoundRobin::default();
         self.credit_blocked.clear();
     }
 
@@ -112,7 +118,7 @@ impl Consumer {
         self.connected && (self.classes.is_empty() || classes.any(|taken| **taken == *class))
     }
 
-    /// Appends a lane to its tenant's part of the ring, if it has a ready item and is not already
+    /// Adds a lane to this session's round-robin ring, if it has a due item and is not already
     /// there.
     pub(super) fn offer(&mut self, id: LaneId, lane: &Lane) {
         if lane.is_ready() && self.accepts_class(&lane.key.class) {
@@ -121,18 +127,18 @@ impl Consumer {
     }
 
     /// Returns whether the lane may send an item, given `left` bytes of remaining credit.
-    pub(super) fn room(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
-        match self.own_room(lane, left) {
-            LaneCapacity::Open if self.holds_more(&lane.destination, left) => {
+    pub(super) fn lane_capacity(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
+        match self.own_lane_capacity(lane, left) {
+            LaneCapacity::Open if self.destination_exceeds_credit(&lane.destination, left) => {
                 LaneCapacity::NoByteCredit
             }
             room => room,
         }
     }
 
-    /// Whether the lanes of a destination together hold more than `left`. They are summed only if
-    /// all destinations together do.
-    fn holds_more(&self, destination: &Destination, left: u64) -> bool {
+    /// Returns whether this session holds more than `left` bytes across all lanes of a destination.
+    /// The sum is skipped if the total over all destinations is within `left`.
+    fn destination_exceeds_credit(&self, destination: &Destination, left: u64) -> bool {
         if self.size_bytes <= left {
             return false;
         }
@@ -145,10 +151,11 @@ impl Consumer {
         })
     }
 
-    /// [`Consumer::room`] without regard to the other lanes of the destination.
-    fn own_room(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
+    /// Like [`Consumer::lane_capacity`], but ignores the bytes held for the destination's other
+    /// lanes.
+    fn own_lane_capacity(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         let window = match self.flows.get(&lane.destination) {
-            Some(flow) if flow.busy.is_some() => return LaneCapacity::Closed,
+            Some(flow) if flow.busy_until.is_some() => return LaneCapacity::Closed,
             flow => flow.and_then(|flow| flow.window).unwrap_or(WINDOW_ITEMS),
         };
         let load = self.loads.get(lane).copied().unwrap_or_default();
@@ -164,7 +171,7 @@ impl Consumer {
 
     /// Whether an item of the lane may go out, given enough credit.
     pub(super) fn is_open(&self, lane: &LaneKey) -> bool {
-        self.room(lane, u64::MAX) != LaneCapacity::Closed
+        self.lane_capacity(lane, u64::MAX) != LaneCapacity::Closed
     }
 
     pub(super) fn is_busy(&self, destination: &Destination) -> bool {
@@ -174,33 +181,33 @@ impl Consumer {
     /// Whether the destination is busy because none of its hosts is reachable.
     pub(super) fn is_unreached(&self, destination: &Destination) -> bool {
         let flow = self.flows.get(destination);
-        flow.is_some_and(|flow| flow.busy.is_some() && !flow.is_reachable)
+        flow.is_some_and(|flow| flow.busy_until.is_some() && !flow.is_reachable)
     }
 
     pub(super) fn set_reachable(&mut self, destination: &Destination) {
         if self.is_busy(destination) {
-            self.change(destination, |flow| flow.is_reachable = true);
+            self.update_flow(destination, |flow| flow.is_reachable = true);
         }
     }
 
-    pub(super) fn set_busy_reason(&mut self, destination: &Destination, why: &str) {
+    pub(super) fn set_busy_reason(&mut self, destination: &Destination, reason: &str) {
         if self.is_busy(destination) {
-            self.change(destination, |flow| flow.reason = Some(why.into()));
+            self.update_flow(destination, |flow| flow.reason = Some(reason.into()));
         }
     }
 
     /// Returns until when the destination is busy, and a human-readable reason.
     pub(super) fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let flow = self.flows.get(destination)?;
-        let why = || match flow.is_reachable {
+        let reason = || match flow.is_reachable {
             true => "its hosts want no mail now".into(),
             false => "its hosts cannot be reached".into(),
         };
-        Some((flow.busy?, flow.reason.clone().unwrap_or_else(why)))
+        Some((flow.busy_until?, flow.reason.clone().unwrap_or_else(reason)))
     }
 
     pub(super) fn busy_until(&self, destination: &Destination) -> Option<Timestamp> {
-        self.flows.get(destination)?.busy
+        self.flows.get(destination)?.busy_until
     }
 
     /// Records that the lane left the ring because of [`LaneCapacity::NoByteCredit`].
@@ -212,23 +219,23 @@ impl Consumer {
     }
 
     /// Removes and returns the credit-blocked lanes that now fit in `left` bytes.
-    pub(super) fn take_fitting(&mut self, left: u64) -> Vec<LaneKey> {
+    pub(super) fn take_unblocked_lanes(&mut self, left: u64) -> Vec<LaneKey> {
         let mut fit = Vec::new();
         // A destination's lanes are adjacent, so each destination is summed once.
         let (mut summed, mut too_many) = (None, false);
         for lane in self.credit_blocked.keys() {
             if summed.replace(&lane.destination) != Some(&lane.destination) {
-                too_many = self.holds_more(&lane.destination, left);
+                too_many = self.destination_exceeds_credit(&lane.destination, left);
             }
-            if !too_many && self.own_room(lane, left) != LaneCapacity::NoByteCredit {
+            if !too_many && self.own_lane_capacity(lane, left) != LaneCapacity::NoByteCredit {
                 fit.push(lane.clone());
             }
         }
         self.take_blocked(fit)
     }
 
-    /// The lanes of a destination that left the ring for [`LaneCapacity::NoByteCredit`], whether or
-    /// not they fit now.
+    /// Removes and returns a destination's lanes that were blocked by
+    /// [`LaneCapacity::NoByteCredit`], whether or not they fit now.
     pub(super) fn take_blocked_of(&mut self, destination: &Destination) -> Vec<LaneKey> {
         if self.credit_blocked.is_empty() {
             return Vec::new();
@@ -280,7 +287,7 @@ impl Consumer {
 
     pub(super) fn set_window(&mut self, destination: &Destination, items: u32) {
         if self.can_track(destination) {
-            self.change(destination, |flow| {
+            self.update_flow(destination, |flow| {
                 flow.window = (items != WINDOW_ITEMS).then_some(items)
             });
         }
@@ -294,16 +301,17 @@ impl Consumer {
     ) -> Option<Timestamp> {
         let mut before = None;
         if self.can_track(destination) {
-            self.change(destination, |flow| {
-                (before, flow.is_reachable, flow.reason) = (flow.busy.replace(until), false, None);
+            self.update_flow(destination, |flow| {
+                (before, flow.is_reachable, flow.reason) =
+                    (flow.busy_until.replace(until), false, None);
             });
         }
         before
     }
 
     pub(super) fn end_busy(&mut self, destination: &Destination) {
-        self.change(destination, |flow| {
-            (flow.busy, flow.is_reachable, flow.reason) = (None, false, None);
+        self.update_flow(destination, |flow| {
+            (flow.busy_until, flow.is_reachable, flow.reason) = (None, false, None);
         });
     }
 
@@ -311,17 +319,17 @@ impl Consumer {
         self.flows.len() < FLOWS_MAX || self.flows.contains_key(destination)
     }
 
-    fn change(&mut self, destination: &Destination, change: impl FnOnce(&mut Flow)) {
+    fn update_flow(&mut self, destination: &Destination, change: impl FnOnce(&mut FlowControl)) {
         if let Some(flow) = self.flows.get_mut(destination) {
             change(flow);
-            if *flow == Flow::default() {
+            if *flow == FlowControl::default() {
                 self.flows.remove(destination);
             }
             return;
         }
-        let mut flow = Flow::default();
+        let mut flow = FlowControl::default();
         change(&mut flow);
-        if flow != Flow::default() {
+        if flow != FlowControl::default() {
             self.flows.insert(destination.clone(), flow);
         }
     }

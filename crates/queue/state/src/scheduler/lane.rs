@@ -1,5 +1,5 @@
-//! One scheduler lane: its waiting items cached in memory, and the range of its remaining rows on
-//! disk.
+//! One scheduler lane, which is one tenant's mail of one class for one destination. Holds its
+//! waiting items cached in memory and the range of its remaining rows on disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ pub const AGING_INTERVAL: u32 = 8;
 /// Index of a slot in `Lanes`. Reused after the lane is removed.
 pub(super) type LaneId = u32;
 
-/// A Waiting item in memory.
+/// A waiting queue item that is cached in the scheduler's memory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Head {
+pub(super) struct CachedItem {
     pub(super) rank: i8,
     pub(super) due: Timestamp,
     pub(super) item: ItemId,
 }
 
-impl Head {
-    pub(super) fn from_key(key: &DueKey) -> Head {
-        Head {
+impl CachedItem {
+    pub(super) fn from_key(key: &DueKey) -> CachedItem {
+        CachedItem {
             rank: key.rank,
             due: key.due,
             item: key.item,
@@ -53,9 +53,9 @@ pub(super) struct Lane {
     pub(super) key: LaneKey,
     pub(super) tenant: TenantId,
     /// Items that are due, highest priority first.
-    pub(super) ready: BTreeSet<Head>,
+    pub(super) ready: BTreeSet<CachedItem>,
     /// Items due later, soonest first.
-    pub(super) future: BTreeSet<(Timestamp, Head)>,
+    pub(super) future: BTreeSet<(Timestamp, CachedItem)>,
     /// The range on disk that may hold uncached rows of this lane.
     pub(super) disk_span: Option<Span>,
     /// When to recheck the lane for a refill from disk.
@@ -90,11 +90,11 @@ impl Lane {
     }
 
     /// Returns the next item to lease.
-    pub(super) fn next_head(&mut self) -> Option<Head> {
+    pub(super) fn next_item(&mut self) -> Option<CachedItem> {
         self.pick_count = self.pick_count.wrapping_add(1);
         let last = *self.ready.last()?;
         if self.pick_count.is_multiple_of(AGING_INTERVAL) {
-            let least_urgent = Head {
+            let least_urgent = CachedItem {
                 due: Timestamp(0),
                 item: ItemId::FIRST,
                 ..last
@@ -105,7 +105,7 @@ impl Lane {
     }
 
     /// Returns the lane's last cached item if `head` should go before it.
-    pub(super) fn displaced_by(&self, head: Head, now: Timestamp) -> Option<Head> {
+    pub(super) fn displaced_by(&self, head: CachedItem, now: Timestamp) -> Option<CachedItem> {
         match (self.future.last(), self.ready.last()) {
             (Some((due, last)), _) if head.due <= now || head.due < *due => Some(*last),
             (None, Some(last)) if head.due <= now && head < *last => Some(*last),

@@ -1,32 +1,35 @@
-//! All lanes of a shard, and their shared memory budget.
+//! All scheduler lanes of a shard (one per tenant, class and destination), and their shared memory
+//! budget.
 //!
-//! The scan stalls when one tenant's lanes fill memory. A separate *reserve*, with a small share
-//! per tenant, keeps other tenants' mail flowing.
+//! The scan of the `due` index stalls when one tenant's lanes fill memory. A separate *reserve*
+//! cache, with a small share per tenant, keeps other tenants' mail flowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use message::Destination;
 
-use super::Limits;
-use super::lane::{Head, Lane, LaneId, first_lane_key};
+use super::CacheLimits;
+use super::lane::{CachedItem, Lane, LaneId, first_lane_key};
 use super::span::{LaneGroup, Position, Span};
 use super::tenants::Tenants;
 use crate::{ItemId, LaneKey, Timestamp};
 
-/// The reserve is an eighth of the shard's cache limit, so a dozen tenants can fill their shares.
+/// The reserve cache, which holds due items when the main cache is full, is an eighth of the
+/// shard's cache limit. That lets a dozen tenants fill their shares of it.
 const RESERVE_DIVISOR: usize = 8;
 
-/// One tenant's share of the reserve is a hundredth of the shard's cache limit, the size of a full
-/// lane.
+/// One tenant may use a hundredth of the shard's cache limit in the reserve (overflow) cache. That
+/// is the size of one full lane.
 const TENANT_RESERVE_DIVISOR: usize = 100;
 
-/// The sweep fills a lane to a tenth of its cache limit. That lasts until the next pass, but keeps
-/// one blocked lane from using its tenant's whole reserve share.
+/// While the scan is stalled, the sweep for due items fills a lane to a tenth of its cache limit.
+/// That lasts until the next pass, but keeps one blocked lane from using all of its tenant's
+/// reserve cache.
 const SWEEP_LANE_DIVISOR: usize = 10;
 
-/// The result of inserting a row.
-pub(super) enum Inserted {
-    /// The lane just became ready.
+/// The result of adding a waiting item to the scheduler's cache.
+pub(super) enum InsertOutcome {
+    /// The item is cached and is the only due item of its lane, which therefore just became ready.
     Ready(LaneId),
     /// The row is cached, or its lane will read it later.
     Kept,
@@ -36,24 +39,24 @@ pub(super) enum Inserted {
 
 /// A cached item and its location.
 #[derive(Debug)]
-struct CachedHead {
-    head: Head,
+struct CacheEntry {
+    head: CachedItem,
     lane: LaneId,
     in_reserve: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
-    pub(super) limits: Limits,
+    pub(super) limits: CacheLimits,
     slots: Vec<Option<Lane>>,
     free: Vec<LaneId>,
     by_key: BTreeMap<LaneKey, LaneId>,
     tenants: Tenants,
-    heads: BTreeMap<ItemId, CachedHead>,
-    /// How many lanes of a destination have something ready.
+    cached_items: BTreeMap<ItemId, CacheEntry>,
+    /// Number of lanes with a due item, by destination.
     ready: BTreeMap<Destination, u32>,
     /// The due time of each lane's earliest future item.
-    wakes: BTreeSet<(Timestamp, LaneId)>,
+    next_due_times: BTreeSet<(Timestamp, LaneId)>,
     /// The start of each lane's on-disk span.
     pub(super) disk_spans: BTreeSet<(LaneGroup, Position, LaneId)>,
     /// Lanes that have room and rows on disk.
@@ -66,12 +69,12 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    pub(super) fn heads(&self) -> usize {
-        self.heads.len()
+    pub(super) fn cached_items(&self) -> usize {
+        self.cached_items.len()
     }
 
-    pub(super) fn holds(&self, item: &ItemId) -> bool {
-        self.heads.contains_key(item)
+    pub(super) fn is_cached(&self, item: &ItemId) -> bool {
+        self.cached_items.contains_key(item)
     }
 
     pub(super) fn get(&self, id: LaneId) -> Option<&Lane> {
@@ -118,19 +121,19 @@ impl Lanes {
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
-        let first = [self.wakes.first(), self.rechecks.first()];
+        let first = [self.next_due_times.first(), self.rechecks.first()];
         first.into_iter().flatten().map(|(due, _)| *due).min()
     }
 
-    /// Returns the number of cached items outside the reserve.
+    /// Returns the number of cached items, excluding those in the per-tenant reserve cache.
     fn used(&self) -> usize {
-        self.heads.len() - self.tenants.reserved()
+        self.cached_items.len() - self.tenants.reserved()
     }
 
     /// Returns the current cap on cached items per lane. It shrinks as memory fills, so a few long
     /// lanes cannot crowd out the others.
-    pub(super) fn cap(&self) -> usize {
-        let Limits {
+    pub(super) fn per_lane_limit(&self) -> usize {
+        let CacheLimits {
             per_lane,
             per_shard,
         } = self.limits;
@@ -143,7 +146,8 @@ impl Lanes {
     }
 
     pub(super) fn is_full(&self, id: LaneId) -> bool {
-        self.get(id).is_some_and(|lane| lane.len() >= self.cap())
+        self.get(id)
+            .is_some_and(|lane| lane.len() >= self.per_lane_limit())
     }
 
     /// Returns the cache limit for an item with this due time. Read-ahead gets at most half of
@@ -154,73 +158,85 @@ impl Lanes {
     }
 
     /// Whether memory has no room for an item with this due time.
-    pub(super) fn no_room(&self, due: Timestamp) -> bool {
+    pub(super) fn is_cache_full(&self, due: Timestamp) -> bool {
         self.used() >= self.limit(due)
     }
 
-    /// Like `no_room`, for an item that needs a new lane. Lanes count too, since one may have all
-    /// its rows on disk.
-    pub(super) fn no_room_for_lane(&self, due: Timestamp) -> bool {
+    /// Like `is_cache_full`, for an item that needs a new lane. Lanes count too, since one may have
+    /// all its rows on disk.
+    pub(super) fn is_cache_full_for_new_lane(&self, due: Timestamp) -> bool {
         self.used().max(self.by_key.len()) >= self.limit(due)
     }
 
     /// Whether the scan may resume. The threshold is well below half, so that not every pick
     /// triggers a read.
-    pub(super) fn has_room_again(&self) -> bool {
+    pub(super) fn can_resume_scan(&self) -> bool {
         self.used().max(self.by_key.len()) < self.limits.per_shard / 8 * 3
     }
 
     /// Inserts a row from below the scan cursor.
-    pub(super) fn insert(&mut self, key: &LaneKey, head: Head) -> Inserted {
-        if self.holds(&head.item) {
-            return Inserted::Kept;
+    pub(super) fn insert(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+        if self.is_cached(&head.item) {
+            return InsertOutcome::Kept;
         }
         let id = match self.find(key) {
             Some((id, _)) => id,
-            None if self.no_room_for_lane(head.due) => return self.insert_in_reserve(key, head),
-            None => self.open(key),
+            None if self.is_cache_full_for_new_lane(head.due) => {
+                return self.insert_in_reserve(key, head);
+            }
+            None => self.create_lane(key),
         };
-        if !self.no_room(head.due) && !self.is_full(id) {
+        if !self.is_cache_full(head.due) && !self.is_full(id) {
             return self.attach(id, head, false);
         }
-        if !self.is_full(id) && self.reserve_takes(key, head) {
+        if !self.is_full(id) && self.fits_in_reserve(key, head) {
             return self.attach(id, head, true);
         }
         // Evict the lane's last item if this one goes before it.
         let last = self.get(id).and_then(|l| l.displaced_by(head, self.now));
         let Some(last) = last.and_then(|last| self.detach(last.item)) else {
             self.add_disk_span(id, Span::at(head.position()));
-            return Inserted::Kept;
+            return InsertOutcome::Kept;
         };
         self.extend_span(id, Span::at(last.head.position()));
         self.attach(id, head, last.in_reserve)
     }
 
-    /// Tries to cache a row in the reserve. If it does not fit, it is read again later.
-    pub(super) fn insert_in_reserve(&mut self, key: &LaneKey, head: Head) -> Inserted {
-        self.insert_in_reserve_below(self.cap(), key, head)
+    /// Tries to cache a row in the per-tenant reserve cache. If it does not fit, it is read again
+    /// later.
+    pub(super) fn insert_in_reserve(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+        self.insert_in_reserve_below(self.per_lane_limit(), key, head)
     }
 
-    /// Tries to cache a row found by the sweep in the reserve.
-    pub(super) fn insert_swept(&mut self, key: &LaneKey, head: Head) -> Inserted {
-        let cap = self.cap().max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
+    /// Tries to cache a row found beyond the stalled scan cursor, using the per-tenant reserve
+    /// cache.
+    pub(super) fn insert_swept(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+        let cap = self
+            .per_lane_limit()
+            .max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
         self.insert_in_reserve_below(cap, key, head)
     }
 
-    /// Tries to cache a row in the reserve if its lane has fewer than `cap` items.
-    fn insert_in_reserve_below(&mut self, cap: usize, key: &LaneKey, head: Head) -> Inserted {
-        if !self.reserve_takes(key, head) {
-            return Inserted::NoRoom;
+    /// Tries to cache a row in the per-tenant reserve cache, if its lane has fewer than `cap`
+    /// items.
+    fn insert_in_reserve_below(
+        &mut self,
+        cap: usize,
+        key: &LaneKey,
+        head: CachedItem,
+    ) -> InsertOutcome {
+        if !self.fits_in_reserve(key, head) {
+            return InsertOutcome::NoRoom;
         }
         let id = match self.find(key) {
-            Some((_, lane)) if lane.len() >= cap => return Inserted::NoRoom,
+            Some((_, lane)) if lane.len() >= cap => return InsertOutcome::NoRoom,
             Some((id, _)) => id,
-            None => self.open(key),
+            None => self.create_lane(key),
         };
         self.attach(id, head, true)
     }
 
-    fn reserve_takes(&self, key: &LaneKey, head: Head) -> bool {
+    fn fits_in_reserve(&self, key: &LaneKey, head: CachedItem) -> bool {
         let max = self.limits.per_shard;
         head.due <= self.now
             && self.tenants.reserved() < max / RESERVE_DIVISOR
@@ -228,8 +244,8 @@ impl Lanes {
             && self.tenants.reserved_by(&key.tenant) < max.div_ceil(TENANT_RESERVE_DIVISOR)
     }
 
-    pub(super) fn take(&mut self, id: LaneId) -> Option<Head> {
-        let head = self.get_mut(id)?.next_head()?;
+    pub(super) fn take(&mut self, id: LaneId) -> Option<CachedItem> {
+        let head = self.get_mut(id)?.next_item()?;
         self.remove(head.item);
         Some(head)
     }
@@ -240,16 +256,16 @@ impl Lanes {
         }
     }
 
-    fn attach(&mut self, id: LaneId, head: Head, in_reserve: bool) -> Inserted {
+    fn attach(&mut self, id: LaneId, head: CachedItem, in_reserve: bool) -> InsertOutcome {
         let Some(lane) = self.slots[id as usize].as_mut() else {
-            return Inserted::NoRoom;
+            return InsertOutcome::NoRoom;
         };
-        let held = CachedHead {
+        let held = CacheEntry {
             head,
             lane: id,
             in_reserve,
         };
-        self.heads.insert(head.item, held);
+        self.cached_items.insert(head.item, held);
         if in_reserve {
             self.tenants.count_reserved(&lane.key.tenant, 1);
         }
@@ -257,18 +273,18 @@ impl Lanes {
             let before = lane.next_due();
             lane.future.insert((head.due, head));
             self.update_wake(id, before);
-            return Inserted::Kept;
+            return InsertOutcome::Kept;
         }
         lane.ready.insert(head);
         if lane.ready.len() > 1 {
-            return Inserted::Kept;
+            return InsertOutcome::Kept;
         }
         *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
-        Inserted::Ready(id)
+        InsertOutcome::Ready(id)
     }
 
-    fn detach(&mut self, item: ItemId) -> Option<CachedHead> {
-        let held = self.heads.remove(&item)?;
+    fn detach(&mut self, item: ItemId) -> Option<CacheEntry> {
+        let held = self.cached_items.remove(&item)?;
         let lane = self.slots[held.lane as usize].as_mut()?;
         if held.in_reserve {
             self.tenants.count_reserved(&lane.key.tenant, -1);
@@ -298,10 +314,10 @@ impl Lanes {
             self.update_refill_state(id);
         }
         let mut ripe = Vec::new();
-        while let Some((due, id)) = self.wakes.first().copied()
+        while let Some((due, id)) = self.next_due_times.first().copied()
             && due <= now
         {
-            self.wakes.pop_first();
+            self.next_due_times.pop_first();
             let Some(lane) = self.slots[id as usize].as_mut() else {
                 continue;
             };
@@ -319,18 +335,18 @@ impl Lanes {
         ripe
     }
 
-    /// Updates the lane's entry in `wakes`. `before` is its current value there.
+    /// Updates the lane's entry in `next_due_times`. `before` is its current value there.
     fn update_wake(&mut self, id: LaneId, before: Option<Timestamp>) {
         let first = self.get(id).and_then(Lane::next_due);
         if let Some(before) = before.filter(|before| Some(*before) != first) {
-            self.wakes.remove(&(before, id));
+            self.next_due_times.remove(&(before, id));
         }
         if let Some(first) = first {
-            self.wakes.insert((first, id));
+            self.next_due_times.insert((first, id));
         }
     }
 
-    fn open(&mut self, key: &LaneKey) -> LaneId {
+    fn create_lane(&mut self, key: &LaneKey) -> LaneId {
         let id = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             (self.slots.len() - 1) as LaneId
@@ -341,8 +357,8 @@ impl Lanes {
         id
     }
 
-    /// Removes a lane that has no cached items and no span.
-    pub(super) fn close(&mut self, id: LaneId) {
+    /// Removes a lane that has no cached items and no rows left on disk.
+    pub(super) fn remove_lane(&mut self, id: LaneId) {
         let Some(lane) = self.slots[id as usize].take() else {
             return;
         };

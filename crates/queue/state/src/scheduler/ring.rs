@@ -16,7 +16,7 @@ struct CircularLists {
 
 impl CircularLists {
     fn push_back(&mut self, first: &mut Option<u32>, member: u32) {
-        *slot(&mut self.links, member) = (member, member);
+        *get_or_grow(&mut self.links, member) = (member, member);
         let after = *first.get_or_insert(member);
         let before = self.links[after as usize].0;
         self.links[member as usize] = (before, after);
@@ -34,9 +34,10 @@ impl CircularLists {
     }
 }
 
-/// Round-robin order of a consumer's ready lanes, grouped by tenant.
+/// The round-robin order in which one delivery node is served from lanes (queues per tenant, class
+/// and destination) with due items, grouped by tenant.
 #[derive(Debug, Default)]
-pub(super) struct Ring {
+pub(super) struct LaneRoundRobin {
     /// The tenants that have a lane here.
     tenants: CircularLists,
     first_tenant: Option<TenantId>,
@@ -49,7 +50,7 @@ pub(super) struct Ring {
     len: usize,
 }
 
-impl Ring {
+impl LaneRoundRobin {
     /// Returns the number of lanes.
     pub(super) fn len(&self) -> usize {
         self.len
@@ -57,12 +58,12 @@ impl Ring {
 
     /// Appends a lane to its tenant's list, unless it is already there.
     pub(super) fn push(&mut self, tenant: TenantId, lane: LaneId) {
-        match *slot(&mut self.tenant_of, lane) {
+        match *get_or_grow(&mut self.tenant_of, lane) {
             Some(known) if known == tenant => return,
             Some(other) => self.remove(other, lane),
             None => {}
         }
-        let first = slot(&mut self.first_lane, tenant);
+        let first = get_or_grow(&mut self.first_lane, tenant);
         if first.is_none() {
             self.tenants.push_back(&mut self.first_tenant, tenant);
         }
@@ -72,7 +73,7 @@ impl Ring {
     }
 
     /// Takes out the first lane of the first tenant. The tenant keeps its turn until it is
-    /// [`Ring::served`].
+    /// [`LaneRoundRobin::mark_served`].
     pub(super) fn pop(&mut self) -> Option<LaneId> {
         let tenant = self.first_tenant?;
         let lane = self.first_lane[tenant as usize]?;
@@ -81,7 +82,7 @@ impl Ring {
     }
 
     /// Moves a tenant that just got an item to the back.
-    pub(super) fn served(&mut self, tenant: TenantId) {
+    pub(super) fn mark_served(&mut self, tenant: TenantId) {
         if self.first_tenant == Some(tenant) {
             self.first_tenant = Some(self.tenants.links[tenant as usize].1);
         }
@@ -98,7 +99,7 @@ impl Ring {
     }
 }
 
-fn slot<T: Clone + Default>(slots: &mut Vec<T>, number: u32) -> &mut T {
+fn get_or_grow<T: Clone + Default>(slots: &mut Vec<T>, number: u32) -> &mut T {
     let number = number as usize;
     if number >= slots.len() {
         slots.resize(number + 1, T::default());

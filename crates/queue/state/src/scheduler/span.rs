@@ -1,4 +1,5 @@
-//! Spans of `due` within one destination and class, and a reader that seeks over all other rows.
+//! Key ranges (spans) of the `due` index within one destination and class, and a reader that skips
+//! all other rows by seeking.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl LaneGroup {
     }
 }
 
-/// A key of `due` without its group, in the same order.
+/// A key of the `due` index without its destination and class. Sorts in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Position {
     pub(super) minute: u64,
@@ -93,7 +94,7 @@ impl Position {
     }
 }
 
-/// The rows of a group between two positions, both included.
+/// An inclusive range of `due` index rows within one destination and class.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     pub(super) from: Position,
@@ -118,7 +119,7 @@ impl Span {
 }
 
 /// The result of one [`SpanReader`] step.
-pub(super) enum Step {
+pub(super) enum SpanStep {
     Row(DueKey),
     /// The span or the budget is exhausted. All rows before this position were returned.
     Stop(Position),
@@ -156,7 +157,7 @@ impl SpanReader {
         rows: &mut impl Rows,
         cursor: Option<&DueKey>,
         budget: &mut usize,
-    ) -> Step {
+    ) -> SpanStep {
         let unread = |key: &DueKey| cursor.is_none_or(|cursor| key >= cursor);
         while self.rest.from <= self.rest.through {
             if self.page.as_slice().is_empty() {
@@ -170,7 +171,7 @@ impl SpanReader {
                 self.page_rows = (self.page_rows * 2).min(PAGE_ROWS);
             }
             let Some((key, _)) = self.page.next().filter(|(key, _)| !unread(key)) else {
-                return Step::End;
+                return SpanStep::End;
             };
             let (own, found) = (
                 (&self.group.class, &self.group.destination),
@@ -185,9 +186,9 @@ impl SpanReader {
             self.rest.from = Position::from_key(&key);
             if self.rest.from <= self.rest.through {
                 self.rest.from = self.rest.from.next();
-                return Step::Row(key);
+                return SpanStep::Row(key);
             }
         }
-        Step::Stop(self.rest.from)
+        SpanStep::Stop(self.rest.from)
     }
 }

@@ -8,14 +8,15 @@ use std::ops::Bound::{Excluded, Unbounded};
 use super::span::{LaneGroup, Span};
 use crate::{LaneKey, Timestamp};
 
-/// Rows per survey step. With their lookups, this is half of one load's budget.
+/// Number of rows read per step from the ranges that the scan skipped. With their tenant lookups,
+/// this is half of one load's budget.
 pub const SURVEY_ROWS: usize = 400;
 
-/// Cluster time between survey steps, in ms. Gives 20,000 rows per second, so a campaign is read
-/// within seconds while the thread stays mostly free for mail.
-pub const SURVEY_EVERY_MS: u64 = 20;
+/// Cluster time in ms between steps that read the ranges skipped by the scan. Gives 20,000 rows per
+/// second, so a bulk mailing is read within seconds while the thread stays mostly free for mail.
+pub const SURVEY_INTERVAL_MS: u64 = 20;
 
-/// The skipped ranges that remain to be read.
+/// The ranges of the `due` index that the scan skipped and that remain to be read.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pub(super) spans: BTreeMap<LaneGroup, Span>,
@@ -26,7 +27,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Whether the survey may still find rows of the lane.
+    /// Returns whether an unread skipped range may still hold rows of the lane.
     pub(super) fn may_find(&self, lane: &LaneKey) -> bool {
         !self.spans.is_empty() && self.spans.contains_key(&LaneGroup::from_lane(lane))
     }

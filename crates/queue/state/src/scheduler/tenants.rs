@@ -11,7 +11,7 @@ pub(super) type TenantId = u32;
 struct Tenant {
     id: TenantId,
     lanes: usize,
-    /// Number of the tenant's items in the reserve.
+    /// Number of the tenant's items in the scheduler's reserve (overflow) cache.
     reserved: usize,
 }
 
@@ -20,7 +20,7 @@ struct Tenant {
 pub(super) struct Tenants {
     by_name: BTreeMap<Arc<str>, Tenant>,
     free: Vec<TenantId>,
-    /// Total number of items in the reserve.
+    /// Total number of items in the scheduler's reserve (overflow) cache.
     reserved: usize,
 }
 
@@ -55,7 +55,8 @@ impl Tenants {
         self.by_name.get(name).map_or(0, |tenant| tenant.reserved)
     }
 
-    /// Counts an item entering (1) or leaving (-1) the reserve. The tenant must have a lane.
+    /// Counts an item entering (1) or leaving (-1) the reserve (overflow) cache. The tenant must
+    /// have a lane.
     pub(super) fn count_reserved(&mut self, name: &str, change: isize) {
         if let Some(tenant) = self.by_name.get_mut(name) {
             tenant.reserved = tenant.reserved.saturating_add_signed(change);

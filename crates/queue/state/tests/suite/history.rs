@@ -3,8 +3,8 @@
 use events::Kind::*;
 use events::{Detail, Event, Kind, Reason};
 use queue::{
-    Admin, AdminAction, Command, ExpressGrant, ItemId, ItemTimer, LeaseSessionId, LeaseToken,
-    OpenSession, RecipientResult, SettleItem, Timestamp, Verdict, apply_with_events,
+    AdminAction, AdminItemsCommand, Command, ExpressGrant, ItemId, ItemTimer, LeaseSessionId,
+    LeaseToken, OpenSession, RecipientResult, SettleItem, Timestamp, Verdict, apply_with_events,
 };
 
 use crate::common::{START_MS, TestShard, append, message, result, ulid};
@@ -21,10 +21,10 @@ fn item() -> ItemId {
 }
 
 #[track_caller]
-fn expect(world: &mut TestShard, command: Command, kinds: &[Kind]) -> Vec<Event> {
-    let (mut rows, mut events) = (world.rows.clone(), Vec::new());
-    world.apply(command);
-    let (index, facts) = world.log.last().unwrap();
+fn apply_and_expect_events(shard: &mut TestShard, command: Command, kinds: &[Kind]) -> Vec<Event> {
+    let (mut rows, mut events) = (shard.rows.clone(), Vec::new());
+    shard.apply(command);
+    let (index, facts) = shard.log.last().unwrap();
     apply_with_events(&mut rows, 0, *index, facts, &mut events);
     assert_eq!(
         events.iter().map(|event| event.kind).collect::<Vec<_>>(),
@@ -34,31 +34,31 @@ fn expect(world: &mut TestShard, command: Command, kinds: &[Kind]) -> Vec<Event>
 }
 
 /// A shard with one item, leased to the node `d1`.
-fn leased(recipients: usize) -> TestShard {
-    let mut world = TestShard::new();
-    world.apply(Command::SetVersion { version: 4 });
-    world.apply(Command::OpenSession(OpenSession {
+fn shard_with_leased_item(recipients: usize) -> TestShard {
+    let mut shard = TestShard::new();
+    shard.apply(Command::SetVersion { version: 4 });
+    shard.apply(Command::OpenSession(OpenSession {
         node: "d1".into(),
         incarnation: [0; 16],
         sequence: 1,
         boot_id: "".into(),
-        past_dot: Vec::new(),
+        final_dot_sent: Vec::new(),
         handed_back: Vec::new(),
-        retry: RETRY,
+        retry_at: RETRY,
     }));
     let mut new = append(
         message(item().message, &[("a.example", recipients)]),
         EXPIRES,
     );
-    new.grant_to.push(ExpressGrant {
+    new.express_grants.push(ExpressGrant {
         number: 0,
         session: SESSION,
         deadline: RETRY,
     });
     let new = Command::Append(Box::new(new));
-    expect(&mut world, new.clone(), &[Accepted].repeat(recipients));
-    expect(&mut world, new, &[]);
-    world
+    apply_and_expect_events(&mut shard, new.clone(), &[Accepted].repeat(recipients));
+    apply_and_expect_events(&mut shard, new, &[]);
+    shard
 }
 
 fn settle(results: Vec<RecipientResult>) -> Command {
@@ -68,14 +68,14 @@ fn settle(results: Vec<RecipientResult>) -> Command {
         session: SESSION,
         release: false,
         results,
-        retry: Some(RETRY),
+        retry_at: Some(RETRY),
         give_up: false,
         reports: Vec::new(),
     }])
 }
 
 fn admin(action: AdminAction) -> Command {
-    Command::Admin(Admin {
+    Command::Admin(AdminItemsCommand {
         action,
         items: vec![item()],
         actor: "ann".into(),
@@ -84,8 +84,8 @@ fn admin(action: AdminAction) -> Command {
 }
 
 #[test]
-fn each_result_gives_its_event_once() {
-    let world = &mut leased(5);
+fn each_result_emits_one_event() {
+    let shard = &mut shard_with_leased_item(5);
     let verdicts = [
         Verdict::Delivered,
         Verdict::Delivered,
@@ -99,8 +99,8 @@ fn each_result_gives_its_event_once() {
         .collect();
     (results[1].smart_host, results[3].suppressed) = (true, true);
     results[4].reason = Some(Reason::Policy);
-    let events = expect(
-        world,
+    let events = apply_and_expect_events(
+        shard,
         settle(results.clone()),
         &[Delivered, Relayed, Bounced, Suppressed, Deferred],
     );
@@ -110,45 +110,45 @@ fn each_result_gives_its_event_once() {
     );
     let deferral = events[4].attempt().unwrap();
     assert_eq!(
-        (deferral.number, deferral.retry_ms, deferral.reason),
+        (deferral.number, deferral.retry_at_ms, deferral.reason),
         (1, RETRY.0, Some(Reason::Policy))
     );
-    expect(world, settle(results), &[]);
+    apply_and_expect_events(shard, settle(results), &[]);
 
-    world.now = EXPIRES.0;
+    shard.now = EXPIRES.0;
     let timer = ItemTimer {
         item: item(),
         expire: true,
         reports: Vec::new(),
     };
-    let events = expect(world, Command::ItemTimer(timer), &[Expired]);
+    let events = apply_and_expect_events(shard, Command::ItemTimer(timer), &[Expired]);
     let last = events[0].attempt().unwrap();
     assert_eq!(
         (last.code, last.reason),
         (451, None),
         "as on a replica that read the row from disk"
     );
-    let events = expect(
-        world,
+    let events = apply_and_expect_events(
+        shard,
         settle(vec![result(4, Verdict::Delivered)]),
         &[Delivered],
     );
-    assert!(events[0].attempt().unwrap().corrects);
-    expect(world, admin(AdminAction::Drop), &[]);
+    assert!(events[0].attempt().unwrap().supersedes_failure);
+    apply_and_expect_events(shard, admin(AdminAction::Drop), &[]);
 }
 
 #[test]
 fn pending_action_emits_its_event_when_the_lease_ends() {
-    let world = &mut leased(1);
-    expect(world, admin(AdminAction::Hold), &[]);
+    let shard = &mut shard_with_leased_item(1);
+    apply_and_expect_events(shard, admin(AdminAction::Hold), &[]);
     let lost = Command::ExpireSession {
         session: SESSION,
         retry: RETRY,
     };
-    let events = expect(world, lost, &[Deferred, Held]);
+    let events = apply_and_expect_events(shard, lost, &[Deferred, Held]);
     assert!(events[0].attempt().unwrap().ambiguous);
-    expect(world, admin(AdminAction::Release), &[Released]);
-    let events = expect(world, admin(AdminAction::Drop), &[Dropped]);
+    apply_and_expect_events(shard, admin(AdminAction::Release), &[Released]);
+    let events = apply_and_expect_events(shard, admin(AdminAction::Drop), &[Dropped]);
     assert_eq!(
         events[0].detail,
         Detail::Action {

@@ -65,7 +65,7 @@ enum Op {
         delayed: bool,
         most: usize,
     },
-    Again {
+    Replay {
         back: usize,
     },
     Version {
@@ -91,12 +91,12 @@ fn op() -> impl Strategy<Value = Op> {
             .prop_map(|(item, grant, release, verdicts, retry, give_up)| Op::Settle { item, grant, release, verdicts, retry, give_up }),
         2 => (item.clone(), any::<bool>()).prop_map(|(item, expire)| Op::Timer { item, expire }),
         2 => (item, 0..4u8).prop_map(|(item, action)| Op::Admin { item, action }),
-        1 => (1..6usize).prop_map(|back| Op::Again { back }),
+        1 => (1..6usize).prop_map(|back| Op::Replay { back }),
     ]
 }
 
-/// Cluster time between two entries, ms.
-fn pause() -> impl Strategy<Value = u64> {
+/// Generates the cluster time between two entries, in ms.
+fn time_gap_ms() -> impl Strategy<Value = u64> {
     prop_oneof![
         30 => 0..3_000u64, 3 => Just(301_000), 1 => Just(31 * 60_000), 1 => Just(5 * 3_600_000), 1 => Just(121 * 3_600_000)
     ]
@@ -108,12 +108,12 @@ fn id(n: usize) -> Ulid {
     ulid(START_MS - (n as u64 % 3) * 3 * 3_600_000, n as u128)
 }
 
-struct Run {
-    world: TestShard,
+struct ModelRun {
+    shard: TestShard,
     model: Model,
 }
 
-impl Run {
+impl ModelRun {
     /// Maps a small number to an item. The highest numbers are DSNs or unknown items.
     fn item(&self, n: usize) -> ItemId {
         if n < MESSAGES * 2 {
@@ -145,12 +145,12 @@ impl Run {
         )
     }
 
-    fn reports(&self) -> Vec<Report> {
-        vec![report(ulid(START_MS, 1000 + u128::from(self.world.index)))]
+    fn reports(&self) -> Vec<QueuedDsn> {
+        vec![report(ulid(START_MS, 1000 + u128::from(self.shard.index)))]
     }
 
     fn later(&self, ms: u64) -> Timestamp {
-        Timestamp(self.world.now + ms)
+        Timestamp(self.shard.now + ms)
     }
 
     fn command(&self, op: &Op) -> Command {
@@ -182,8 +182,8 @@ impl Run {
                 let notice = Some(self.later(4 * 3_600_000));
                 let grant_to = grant.into_iter().collect();
                 Command::Append(Box::new(Append {
-                    notice,
-                    grant_to,
+                    delay_notice_at: notice,
+                    express_grants: grant_to,
                     ..append(facts, self.later(120 * 3_600_000))
                 }))
             }
@@ -213,9 +213,9 @@ impl Run {
                     incarnation: [0; 16],
                     sequence: *sequence,
                     boot_id: format!("boot-{boot}").into(),
-                    past_dot: of(*past_dot),
+                    final_dot_sent: of(*past_dot),
                     handed_back: of(*handed_back),
-                    retry: self.later(60_000),
+                    retry_at: self.later(60_000),
                 })
             }
             Op::Version { version } => Command::SetVersion { version: *version },
@@ -261,7 +261,7 @@ impl Run {
                         .iter()
                         .map(|(n, v)| result(*n, verdict(*v)))
                         .collect(),
-                    retry: retry.then(|| self.later(300_000)),
+                    retry_at: retry.then(|| self.later(300_000)),
                     give_up: *give_up,
                     reports: self.reports(),
                 }])
@@ -287,7 +287,7 @@ impl Run {
                         false => row.unreported.iter().copied().take(*most).collect(),
                     },
                 });
-                Command::Report(MessageReport {
+                Command::Report(MessageDsnCommand {
                     message,
                     delayed: *delayed,
                     items: items.collect(),
@@ -298,35 +298,35 @@ impl Run {
                 use AdminAction::*;
                 let action = [Hold, Release, Retry, Drop][*action as usize];
                 let items = vec![self.item(*item)];
-                Command::Admin(Admin {
+                Command::Admin(AdminItemsCommand {
                     action,
                     items,
                     actor: "eve".into(),
                     reason: "why".into(),
                 })
             }
-            Op::Again { back } => {
-                let n = self.world.log.len().checked_sub(*back);
+            Op::Replay { back } => {
+                let n = self.shard.log.len().checked_sub(*back);
                 n.map_or(
                     Command::Note {
                         actor: "eve".into(),
                         text: "".into(),
                     },
-                    |n| self.world.log[n].1.command.clone(),
+                    |n| self.shard.log[n].1.command.clone(),
                 )
             }
         }
     }
 
     fn step(&mut self, op: &Op, pause: u64) {
-        self.world.now += pause;
+        self.shard.now += pause;
         let command = self.command(op);
-        let finished = self.world.rows.finished().range(None, usize::MAX);
-        self.model.remembered = crate::common::keys(finished).into_iter().collect();
-        let effects = self.world.apply(command);
-        let (index, facts) = self.world.log.last().cloned().expect("applied");
+        let finished = self.shard.rows.finished().range(None, usize::MAX);
+        self.model.retained_ids = crate::common::keys(finished).into_iter().collect();
+        let effects = self.shard.apply(command);
+        let (index, facts) = self.shard.log.last().cloned().expect("applied");
         self.model.apply(index, &facts);
-        self.world.check();
+        self.shard.check_invariants();
         self.compare();
         let outcomes: Vec<_> = effects
             .iter()
@@ -338,9 +338,9 @@ impl Run {
         assert_eq!(outcomes, self.model.outcomes);
     }
 
-    /// The state machine and its model agree, and nothing is lost.
+    /// Asserts that the state machine agrees with the model and that no recipient is lost.
     fn compare(&mut self) {
-        let rows = &mut self.world.rows;
+        let rows = &mut self.shard.rows;
         let place = |item: &Item| match item.state {
             ItemState::Waiting { due } => ModelState::Waiting(due.0),
             ItemState::Leased { session, token, .. } => ModelState::Leased(session.0, token.0),
@@ -357,18 +357,18 @@ impl Run {
             .model
             .items
             .iter()
-            .map(|(id, item)| (*id, item.place))
+            .map(|(id, item)| (*id, item.state))
             .collect();
         assert_eq!(found, wanted);
         for (id, item) in &self.model.items {
             let row = rows.items().get(id).expect("compared");
             assert_eq!(
                 (row.recipients_left as usize, row.unreported as usize),
-                (item.open.len(), item.unreported.len())
+                (item.unfinished.len(), item.unreported.len())
             );
             // A settled item is never leased again, so its lost attempts count for nothing.
-            if item.place != ModelState::Settled {
-                assert_eq!(row.lost_attempts, item.lost);
+            if item.state != ModelState::Settled {
+                assert_eq!(row.lost_attempts, item.lost_attempts);
             }
         }
         assert_eq!(
@@ -385,8 +385,8 @@ impl Run {
                     .model
                     .items
                     .get(&recipient.0)
-                    .is_some_and(|item| item.open.contains(&recipient.1));
-                let fate = self.model.fates.get(recipient);
+                    .is_some_and(|item| item.unfinished.contains(&recipient.1));
+                let fate = self.model.recipient_outcomes.get(recipient);
                 assert!(
                     queued != fate.is_some(),
                     "{recipient:?} is queued, or met one fate"
@@ -401,7 +401,7 @@ impl Run {
             let row = rows.finished().get(id);
             assert!(row.is_some() || !must, "{id:?} is forgotten too early");
             let same = matches!(
-                (row.map(|row| row.ending), worst),
+                (row.map(|row| row.outcome), worst),
                 (None, _)
                     | (Some(MessageOutcome::Delivered), RecipientOutcome::Delivered)
                     | (Some(MessageOutcome::Failed), RecipientOutcome::Failed)
@@ -420,63 +420,63 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 6000, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn random_commands_do_what_the_model_does(ops in vec((op(), pause()), 1..60)) {
-        let mut run = Run { world: TestShard::new(), model: Model::default() };
+    fn random_commands_match_the_model(ops in vec((op(), time_gap_ms()), 1..60)) {
+        let mut run = ModelRun { shard: TestShard::new(), model: Model::default() };
         for (op, pause) in &ops {
             run.step(op, *pause);
         }
-        // The same entries give the same rows.
+        // Replaying the log must produce the same rows.
         let mut rows = MemoryRows::default();
-        for (index, facts) in &run.world.log {
+        for (index, facts) in &run.shard.log {
             apply(&mut rows, *index, facts);
         }
-        prop_assert_eq!(&rows, &run.world.rows);
+        prop_assert_eq!(&rows, &run.shard.rows);
         // Every dedupe record is eventually removed, whatever its ID.
-        run.world.now += 2 * DEDUPE_MS;
+        run.shard.now += 2 * DEDUPE_MS;
         for _ in 0..40 {
-            run.world.now += 1_000;
-            run.world.apply(Command::Note { actor: "".into(), text: "".into() });
+            run.shard.now += 1_000;
+            run.shard.apply(Command::Note { actor: "".into(), text: "".into() });
         }
-        prop_assert_eq!(run.world.rows.finished().range(None, 9).len(), 0);
-        prop_assert_eq!(run.world.rows.forgets().range(None, 9).len(), 0);
+        prop_assert_eq!(run.shard.rows.finished().range(None, 9).len(), 0);
+        prop_assert_eq!(run.shard.rows.dedupe_expiries().range(None, 9).len(), 0);
     }
 
     /// Indexes and times that go backward or overflow must not cause a panic.
     #[test]
-    fn absurd_indexes_and_times_are_survived(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
-        let mut run = Run { world: TestShard::new(), model: Model::default() };
+    fn arbitrary_indexes_and_times_do_not_panic(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
+        let mut run = ModelRun { shard: TestShard::new(), model: Model::default() };
         for (op, index, time) in &ops {
             let command = run.command(op);
             let index = if index % 3 == 0 { *index } else { index % 4 };
-            apply(&mut run.world.rows, index, &LogEntry { time: Timestamp(*time), command });
+            apply(&mut run.shard.rows, index, &LogEntry { time: Timestamp(*time), command });
         }
     }
 }
 
 #[test]
 fn many_retries_of_one_id_make_one_message() {
-    let mut world = TestShard::new();
+    let mut shard = TestShard::new();
     for n in 0..50 {
-        world.now += 30_000;
+        shard.now += 30_000;
         let append = append(message(id(1), &[("a.example", 1)]), Timestamp(u64::MAX));
-        let effects = world.apply(Command::Append(Box::new(append)));
+        let effects = shard.apply(Command::Append(Box::new(append)));
         let created = effects
             .iter()
             .any(|effect| matches!(effect, Effect::Created { .. }));
         assert_eq!(created, n == 0);
-        world.check();
+        shard.check_invariants();
         if n == 20 {
             let item = ItemId {
                 message: id(1),
                 number: 0,
             };
-            let admin = Admin {
+            let admin = AdminItemsCommand {
                 action: AdminAction::Drop,
                 items: vec![item],
                 actor: "".into(),
                 reason: "".into(),
             };
-            world.apply(Command::Admin(admin));
+            shard.apply(Command::Admin(admin));
         }
     }
 }

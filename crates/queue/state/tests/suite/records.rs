@@ -17,7 +17,7 @@ struct Shard {
 }
 
 impl Shard {
-    /// Applies the writes together with a complaint.
+    /// Applies a record batch with these writes and one complaint event.
     fn write(&mut self, time: u64, writes: Vec<RecordWrite>) -> (RecordsOutcome, RecordChanges) {
         let events = vec![Event {
             kind: Kind::Complained,
@@ -37,7 +37,8 @@ impl Shard {
     }
 }
 
-/// A record that expires at 100.
+/// Returns a write of an empty record that expires at time 100 and requires the revision
+/// `expected`.
 fn put(key: &str, expected: u64) -> RecordWrite {
     RecordWrite {
         key: key.to_owned().into(),
@@ -99,7 +100,7 @@ fn list_quota_blocks_only_that_tenants_growth() {
             writes,
             events: Vec::new(),
         };
-        // Two of these records fit.
+        // A quota of 600 bytes fits two of these records.
         batch.tenant_over_quota(&mut shard.rows, 600)
     };
     let add = |name: &str| put(&format!("suppression/{name}"), 0);

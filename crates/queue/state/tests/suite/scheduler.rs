@@ -11,17 +11,19 @@ mod tenants;
 
 use std::collections::BTreeSet;
 
-use leader::{Leader, SIZE, lane};
+use leader::{ITEM_BYTES, Leader, lane};
 use message::Ulid;
 use queue::ItemId;
-use queue::scheduler::{BYTE_SHARE_DIVISOR, Credit, HEADS_PER_LANE_MAX, Limits, WINDOW_ITEMS};
+use queue::scheduler::{
+    BYTE_SHARE_DIVISOR, CACHED_ITEMS_PER_LANE_MAX, CacheLimits, Credit, WINDOW_ITEMS,
+};
 
 use crate::common::{START_MS, destination, ulid};
 
 #[test]
 fn large_backlog_neither_fills_memory_nor_delays_others() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     for _ in 0..5_000 {
         leader.append("big.example", "default", 0);
     }
@@ -29,8 +31,8 @@ fn large_backlog_neither_fills_memory_nor_delays_others() {
         .map(|n| leader.append(&format!("s{n}.example"), "default", 0))
         .collect();
     leader.load();
-    assert!(leader.scheduler.heads() <= HEADS_PER_LANE_MAX + small.len());
-    // One turn of the ring serves every destination.
+    assert!(leader.scheduler.cached_item_count() <= CACHED_ITEMS_PER_LANE_MAX + small.len());
+    // One round-robin pass serves every destination.
     let picked: BTreeSet<ItemId> = leader.pick(session, small.len() + 1).into_iter().collect();
     assert!(small.is_subset(&picked));
     // All mail for the large destination is eventually sent, one window at a time.
@@ -47,26 +49,26 @@ fn large_backlog_neither_fills_memory_nor_delays_others() {
         leader.pick(session, 100);
     }
     assert_eq!(delivered, 5_050);
-    assert_eq!(leader.scheduler.heads(), 0);
+    assert_eq!(leader.scheduler.cached_item_count(), 0);
 }
 
 /// Large mail for an unresponsive host, in every shard, must not use up a node's byte credit.
 #[test]
 fn unresponsive_host_leaves_byte_credit_for_others() {
-    const TOTAL: u64 = SIZE * 20;
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    const TOTAL: u64 = ITEM_BYTES * 20;
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     leader.load();
     for _ in 0..15 {
         leader.append("silent.example", "default", 0);
     }
     let credit = |held: usize| Credit {
         items: 100,
-        bytes: TOTAL - held as u64 * SIZE,
+        bytes: TOTAL - held as u64 * ITEM_BYTES,
     };
     let mut held = leader.pick_within(session, credit(0)).len();
     assert!(
-        held as u64 * SIZE <= TOTAL / BYTE_SHARE_DIVISOR,
+        held as u64 * ITEM_BYTES <= TOTAL / BYTE_SHARE_DIVISOR,
         "{held} held"
     );
     assert!(held > 1);
@@ -91,19 +93,20 @@ fn unresponsive_host_leaves_byte_credit_for_others() {
         held = held - 1 + leader.pick_within(session, credit(held - 1)).len();
         leader.commit();
     }
-    assert_eq!((held, leader.scheduler.heads()), (0, 0));
+    assert_eq!((held, leader.scheduler.cached_item_count()), (0, 0));
 }
 
-/// Even with no backlog for the host, the next message gets no express grant.
+/// A host that holds its share of a node's byte credit gets no lease within an Append, even if it
+/// has no backlog.
 #[test]
 fn express_grants_respect_the_byte_share() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     leader.load();
     let (to, now) = (lane("default", "silent.example"), leader.now());
     let credit = |bytes| Credit { items: 100, bytes };
     let scheduler = &mut leader.scheduler;
-    let mut left = SIZE * 20;
+    let mut left = ITEM_BYTES * 20;
     for held in 0..5 {
         assert!(
             scheduler.can_grant_on_append(session, &to, now, credit(left)),
@@ -113,8 +116,8 @@ fn express_grants_respect_the_byte_share() {
             message: ulid(START_MS, held + 1),
             number: 0,
         };
-        scheduler.reserve(session, item, to.clone(), SIZE);
-        left -= SIZE;
+        scheduler.reserve(session, item, to.clone(), ITEM_BYTES);
+        left -= ITEM_BYTES;
     }
     assert!(!scheduler.can_grant_on_append(session, &to, now, credit(left)));
     for other in [
@@ -123,29 +126,31 @@ fn express_grants_respect_the_byte_share() {
     ] {
         assert!(scheduler.can_grant_on_append(session, &other, now, credit(left)));
     }
-    assert!(scheduler.can_grant_on_append(session, &to, now, credit(SIZE * 20)));
+    assert!(scheduler.can_grant_on_append(session, &to, now, credit(ITEM_BYTES * 20)));
 }
 
 /// The leader abandoned an Append and the edge resent it. Both are applied, and only the second had
 /// a grant.
 #[test]
-fn an_item_goes_on_waiting_when_a_second_append_had_reserved_it() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+fn item_reserved_by_duplicate_append_stays_waiting() {
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     leader.load();
     let message = ulid(START_MS, 1);
     let (item, to) = (ItemId { message, number: 0 }, lane("default", "a.example"));
-    leader.scheduler.reserve(session, item, to.clone(), SIZE);
-    assert_eq!(leader.append_to(&to), item);
+    leader
+        .scheduler
+        .reserve(session, item, to.clone(), ITEM_BYTES);
+    assert_eq!(leader.append_to_lane(&to), item);
     leader.appended -= 1;
-    leader.append_to(&to);
+    leader.append_to_lane(&to);
     assert_eq!(leader.pick(session, 9), [item]);
 }
 
 #[test]
 fn high_priority_goes_first_without_starvation() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     leader.load();
     let low = leader.append("a.example", "default", -5);
     for _ in 0..15 {
@@ -160,9 +165,9 @@ fn high_priority_goes_first_without_starvation() {
 }
 
 #[test]
-fn a_busy_destination_leaves_the_ring_until_its_time() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+fn busy_destination_is_skipped_until_pause_ends() {
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     leader.load();
     let item = leader.append("a.example", "default", 0);
     let until = leader.now().plus(5_000);
@@ -171,14 +176,14 @@ fn a_busy_destination_leaves_the_ring_until_its_time() {
         .busy(session, &destination("a.example"), until);
     assert_eq!(leader.pick(session, 9), []);
     assert!(leader.scheduler.next_wake() <= Some(until));
-    leader.world.now += 5_000;
+    leader.shard.now += 5_000;
     assert_eq!(leader.pick(session, 9), [item]);
 }
 
 #[test]
 fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     let item = leader.append("a.example", "default", 0);
     leader.load();
     leader.pick(session, 1);
@@ -189,13 +194,13 @@ fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
     // In an idle shard, only the scheduler's own wake-ups release the item.
     let mut wakes = 0;
     while leader.pick(session, 1).is_empty() {
-        assert!(leader.world.now < due.0, "due, and not picked");
+        assert!(leader.shard.now < due.0, "due, and not picked");
         leader.load();
         let wake = leader.scheduler.next_wake().expect("it waits");
-        leader.world.now = leader.world.now.max(wake.0);
+        leader.shard.now = leader.shard.now.max(wake.0);
         wakes += 1;
     }
-    assert_eq!((leader.world.now, leader.proposed[0].1[0]), (due.0, item));
+    assert_eq!((leader.shard.now, leader.proposed[0].1[0]), (due.0, item));
     assert!(wakes < 70, "once a minute at most");
     assert_ne!(item.message, Ulid::nil());
 }
@@ -204,8 +209,8 @@ fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
 /// is next attempted.
 #[test]
 fn postponed_item_is_released_on_time_or_on_retry() {
-    let mut leader = Leader::new(Limits::default());
-    let session = leader.open("node", &[]);
+    let mut leader = Leader::new(CacheLimits::default());
+    let session = leader.open_session("node", &[]);
     let items = [1, 2].map(|_| leader.append("a.example", "default", 0));
     leader.load();
     leader.pick(session, 2);
@@ -217,20 +222,20 @@ fn postponed_item_is_released_on_time_or_on_retry() {
     }
     assert_eq!(leader.pick(session, 9), []);
     // Loading the row must not release the item either.
-    leader.world.now += 1_000;
+    leader.shard.now += 1_000;
     leader.load();
     assert_eq!(leader.pick(session, 9), []);
     leader.scheduler.cancel_postponement(items[1]);
     assert_eq!(leader.pick(session, 9), [items[1]]);
     assert!(leader.scheduler.next_wake() <= Some(until));
-    leader.world.now = until.0;
+    leader.shard.now = until.0;
     assert_eq!(leader.pick(session, 9), [items[0]]);
 }
 
 #[test]
 fn admin_retry_clears_busy_on_all_nodes() {
-    let mut leader = Leader::new(Limits::default());
-    let nodes = ["one", "two"].map(|node| leader.open(node, &[]));
+    let mut leader = Leader::new(CacheLimits::default());
+    let nodes = ["one", "two"].map(|node| leader.open_session(node, &[]));
     leader.load();
     let items = [1, 2].map(|_| leader.append("a.example", "default", 0));
     let (to, until) = (destination("a.example"), leader.now().plus(600_000));

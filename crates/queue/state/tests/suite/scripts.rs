@@ -32,12 +32,12 @@ fn scripts_match_actual_output() {
     let rewrite = env::var("SCRIPTS").is_ok_and(|value| value == "rewrite");
     for file in files {
         let script = fs::read_to_string(&file).expect("a script");
-        let found = run(&script);
+        let output = run_script(&script);
         if rewrite {
-            fs::write(&file, &found).expect("rewritten");
-        } else if found != script {
+            fs::write(&file, &output).expect("rewritten");
+        } else if output != script {
             panic!(
-                "{} does not say what happens; this does:\n{found}",
+                "{} does not say what happens; this does:\n{output}",
                 file.display()
             );
         }
@@ -45,35 +45,35 @@ fn scripts_match_actual_output() {
 }
 
 /// Runs a script and returns it with the actual output filled in.
-fn run(script: &str) -> String {
-    let mut world = TestShard::new();
-    let mut found = String::new();
+fn run_script(script: &str) -> String {
+    let mut shard = TestShard::new();
+    let mut output = String::new();
     for line in script
         .lines()
         .filter(|line| line.starts_with("> ") || line.starts_with('#'))
     {
         if let Some(comment) = line.strip_prefix('#') {
-            writeln!(found, "#{comment}").expect("a string");
+            writeln!(output, "#{comment}").expect("a string");
             continue;
         }
-        writeln!(found, "\n{line}").expect("a string");
+        writeln!(output, "\n{line}").expect("a string");
         let words: Vec<&str> = line[2..].split_whitespace().collect();
         if words[0] == "wait" {
-            world.now += duration(words[1]);
+            shard.now += parse_duration_ms(words[1]);
             continue;
         }
-        for effect in world.apply(command(&world, &words)) {
+        for effect in shard.apply(parse_command(&shard, &words)) {
             if let Some(text) = describe(&effect) {
-                writeln!(found, "  {text}").expect("a string");
+                writeln!(output, "  {text}").expect("a string");
             }
         }
-        world.check();
-        table(&mut world, &mut found);
+        shard.check_invariants();
+        write_item_table(&mut shard, &mut output);
     }
-    found
+    output
 }
 
-fn duration(text: &str) -> u64 {
+fn parse_duration_ms(text: &str) -> u64 {
     let (number, unit) = text.split_at(text.len() - 1);
     let unit = match unit {
         "s" => 1_000,
@@ -85,7 +85,7 @@ fn duration(text: &str) -> u64 {
 }
 
 /// Parses a name such as `m1` or `r1` into an ID. DSNs (`r`) use a separate range.
-fn id(name: &str) -> Ulid {
+fn parse_id(name: &str) -> Ulid {
     let number: u128 = name[1..].parse().expect("a number");
     ulid(
         crate::common::START_MS,
@@ -97,15 +97,15 @@ fn id(name: &str) -> Ulid {
     )
 }
 
-fn item(name: &str) -> ItemId {
+fn parse_item_id(name: &str) -> ItemId {
     let (message, number) = name.split_once('.').expect("m1.0");
     ItemId {
-        message: id(message),
+        message: parse_id(message),
         number: number.parse().expect("a number"),
     }
 }
 
-fn session(name: &str) -> LeaseSessionId {
+fn parse_session_id(name: &str) -> LeaseSessionId {
     LeaseSessionId(
         name.strip_prefix('s')
             .expect("s1")
@@ -114,44 +114,47 @@ fn session(name: &str) -> LeaseSessionId {
     )
 }
 
-/// The value of `key=value` among the words.
-fn value<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
+/// Returns the value of the first word of the form `key=value`.
+fn option_value<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
     words
         .iter()
         .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
 
 fn items(words: &[&str], key: &str) -> Vec<ItemId> {
-    value(words, key)
-        .map(|names| names.split(',').map(item).collect())
+    option_value(words, key)
+        .map(|names| names.split(',').map(parse_item_id).collect())
         .unwrap_or_default()
 }
 
-fn command(world: &TestShard, words: &[&str]) -> Command {
-    let now = Timestamp(world.now);
-    let retry = now.plus(duration(value(words, "retry").unwrap_or("10m")));
-    let reports: Vec<Report> = value(words, "report")
-        .map(|name| report(id(name)))
+fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
+    let now = Timestamp(shard.now);
+    let retry = now.plus(parse_duration_ms(
+        option_value(words, "retry").unwrap_or("10m"),
+    ));
+    let reports: Vec<QueuedDsn> = option_value(words, "report")
+        .map(|name| report(parse_id(name)))
         .into_iter()
         .collect();
     match words[0] {
-        "append" => append_command(world, words),
+        "append" => append_command(shard, words),
         "chunk" => Command::BodyChunk {
-            message: id(words[1]),
+            message: parse_id(words[1]),
             seq: words[2].parse().expect("a number"),
             size: 10,
         },
         "expire-upload" => Command::ExpireUpload {
-            messages: vec![id(words[1])],
+            messages: vec![parse_id(words[1])],
         },
         "open" => Command::OpenSession(OpenSession {
             node: words[1].into(),
-            incarnation: [value(words, "process").map_or(0, |n| n.parse().expect("a number")); 16],
-            sequence: value(words, "request").map_or(0, |n| n.parse().expect("a number")),
+            incarnation: [option_value(words, "process")
+                .map_or(0, |n| n.parse().expect("a number")); 16],
+            sequence: option_value(words, "request").map_or(0, |n| n.parse().expect("a number")),
             boot_id: words[2].into(),
-            past_dot: items(words, "past-dot"),
+            final_dot_sent: items(words, "past-dot"),
             handed_back: items(words, "handed-back"),
-            retry,
+            retry_at: retry,
         }),
         "version" => Command::SetVersion {
             version: words[1].parse().expect("a number"),
@@ -159,10 +162,10 @@ fn command(world: &TestShard, words: &[&str]) -> Command {
         "grant" | "extend" => {
             let items = words[2..]
                 .iter()
-                .map(|name| (item(name), now.plus(600_000)))
+                .map(|name| (parse_item_id(name), now.plus(600_000)))
                 .collect();
             let batches = vec![GrantBatch {
-                session: session(words[1]),
+                session: parse_session_id(words[1]),
                 items,
             }];
             Command::LeaseBatch(match words[0] {
@@ -177,12 +180,12 @@ fn command(world: &TestShard, words: &[&str]) -> Command {
             })
         }
         "expire" => Command::ExpireSession {
-            session: session(words[1]),
+            session: parse_session_id(words[1]),
             retry,
         },
         "settle" => settle_command(words, now, reports),
         "timer" => Command::ItemTimer(ItemTimer {
-            item: item(words[1]),
+            item: parse_item_id(words[1]),
             expire: words[2] == "expire",
             reports,
         }),
@@ -194,8 +197,8 @@ fn command(world: &TestShard, words: &[&str]) -> Command {
                 "drop" => AdminAction::Drop,
                 other => panic!("no such command: {other}"),
             };
-            let items = words[1..].iter().map(|name| item(name)).collect();
-            Command::Admin(Admin {
+            let items = words[1..].iter().map(|name| parse_item_id(name)).collect();
+            Command::Admin(AdminItemsCommand {
                 action,
                 items,
                 actor: "eve".into(),
@@ -205,40 +208,40 @@ fn command(world: &TestShard, words: &[&str]) -> Command {
     }
 }
 
-fn append_command(world: &TestShard, words: &[&str]) -> Command {
-    let now = Timestamp(world.now);
+fn append_command(shard: &TestShard, words: &[&str]) -> Command {
+    let now = Timestamp(shard.now);
     let items: Vec<(&str, usize)> = words[2..]
         .iter()
         .filter_map(|word| word.split_once(':').filter(|_| !word.contains('=')))
         .map(|(domain, names)| (domain, names.split(',').count()))
         .collect();
-    let mut facts = message(id(words[1]), &items);
+    let mut facts = message(parse_id(words[1]), &items);
     if words.contains(&"null") {
         facts.return_path = "".into();
     }
-    if let Some(chunks) = value(words, "chunks") {
+    if let Some(chunks) = option_value(words, "chunks") {
         facts.chunks = chunks.parse().expect("a number");
         facts.size = u64::from(facts.chunks) * 10;
     }
-    if let Some(digest) = value(words, "digest") {
+    if let Some(digest) = option_value(words, "digest") {
         facts.digest = Digest([digest.parse().expect("a number"); 16]);
     }
-    let grant = value(words, "grant").and_then(|grant| grant.split_once(':'));
+    let grant = option_value(words, "grant").and_then(|grant| grant.split_once(':'));
     let grant_to = grant.map(|(number, name)| ExpressGrant {
         number: number.parse().expect("a number"),
-        session: session(name),
+        session: parse_session_id(name),
         deadline: now.plus(600_000),
     });
     let notice = Some(now.plus(4 * 3_600_000));
     let grant_to = grant_to.into_iter().collect();
     Command::Append(Box::new(Append {
-        notice,
-        grant_to,
+        delay_notice_at: notice,
+        express_grants: grant_to,
         ..append(facts, now.plus(120 * 3_600_000))
     }))
 }
 
-fn settle_command(words: &[&str], now: Timestamp, reports: Vec<Report>) -> Command {
+fn settle_command(words: &[&str], now: Timestamp, reports: Vec<QueuedDsn>) -> Command {
     let results = (0..).zip(&words[4..]).filter_map(|(recipient, word)| {
         let verdict = match *word {
             "delivered" => Verdict::Delivered,
@@ -249,8 +252,8 @@ fn settle_command(words: &[&str], now: Timestamp, reports: Vec<Report>) -> Comma
         Some(result(recipient, verdict))
     });
     Command::Settle(vec![SettleItem {
-        item: item(words[1]),
-        session: session(words[2]),
+        item: parse_item_id(words[1]),
+        session: parse_session_id(words[2]),
         token: LeaseToken(
             words[3]
                 .strip_prefix('@')
@@ -260,13 +263,13 @@ fn settle_command(words: &[&str], now: Timestamp, reports: Vec<Report>) -> Comma
         ),
         release: words.contains(&"release"),
         results: results.collect(),
-        retry: value(words, "retry").map(|text| now.plus(duration(text))),
+        retry_at: option_value(words, "retry").map(|text| now.plus(parse_duration_ms(text))),
         give_up: words.contains(&"give-up"),
         reports,
     }])
 }
 
-fn name(id: Ulid) -> String {
+fn id_name(id: Ulid) -> String {
     match id.random() {
         n if n >= 1_000 => format!("r{}", n - 1_000),
         n => format!("m{n}"),
@@ -274,11 +277,11 @@ fn name(id: Ulid) -> String {
 }
 
 fn item_name(id: &ItemId) -> String {
-    format!("{}.{}", name(id.message), id.number)
+    format!("{}.{}", id_name(id.message), id.number)
 }
 
-/// Time since the beginning of the script.
-fn time(at: Timestamp) -> String {
+/// Formats `at` as `h:mm:ss` since the start of the script.
+fn format_time(at: Timestamp) -> String {
     let seconds = at.0.saturating_sub(crate::common::START_MS) / 1000;
     format!(
         "{}:{:02}:{:02}",
@@ -291,12 +294,14 @@ fn time(at: Timestamp) -> String {
 /// Describes an effect for the script output. Returns `None` for effects that the output omits.
 fn describe(effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::Created { message } => format!("{} is created", name(*message)),
-        Effect::AlreadyQueued { message } => format!("{} is queued already", name(*message)),
-        Effect::Conflict { message } => format!("{} is another body: conflict", name(*message)),
-        Effect::UploadGone { message } => format!("the chunks of {} are not there", name(*message)),
+        Effect::Created { message } => format!("{} is created", id_name(*message)),
+        Effect::AlreadyQueued { message } => format!("{} is queued already", id_name(*message)),
+        Effect::Conflict { message } => format!("{} is another body: conflict", id_name(*message)),
+        Effect::UploadGone { message } => {
+            format!("the chunks of {} are not there", id_name(*message))
+        }
         Effect::ChunkStored { message, seq } => {
-            format!("chunk {seq} of {} is stored", name(*message))
+            format!("chunk {seq} of {} is stored", id_name(*message))
         }
         Effect::OpenRefused { node } => {
             format!("the request of {node} came too late: nothing is opened")
@@ -336,11 +341,18 @@ fn describe(effect: &Effect) -> Option<String> {
         Effect::SessionEnded { session, reason } => format!("s{} ends: {reason}", session.0),
         Effect::Settled { item, outcome, .. } => format!("{}: {outcome:?}", item_name(item)),
         Effect::ReportDue { message, due } => {
-            format!("the report on {} is due at {}", name(*message), time(*due))
+            format!(
+                "the report on {} is due at {}",
+                id_name(*message),
+                format_time(*due)
+            )
         }
-        Effect::Finished { message } => format!("{} is finished", name(*message)),
-        Effect::Administered { item, done } => format!("{}: {done:?}", item_name(item)),
-        Effect::PossibleDuplicate { item, why } => {
+        Effect::Finished { message } => format!("{} is finished", id_name(*message)),
+        Effect::Administered {
+            item,
+            outcome: done,
+        } => format!("{}: {done:?}", item_name(item)),
+        Effect::PossibleDuplicate { item, cause: why } => {
             format!("{} may be delivered twice: {why}", item_name(item))
         }
         Effect::KeptAlive { .. }
@@ -353,11 +365,11 @@ fn describe(effect: &Effect) -> Option<String> {
     })
 }
 
-fn table(world: &mut TestShard, found: &mut String) {
-    let rows = &mut world.rows;
+fn write_item_table(shard: &mut TestShard, output: &mut String) {
+    let rows = &mut shard.rows;
     for (id, row) in rows.items().range(None, usize::MAX) {
         let state = match &row.state {
-            ItemState::Waiting { due } => format!("Waiting until {}", time(*due)),
+            ItemState::Waiting { due } => format!("Waiting until {}", format_time(*due)),
             ItemState::Leased { session, token, .. } => {
                 format!("Leased by s{} with {}", session.0, token.0)
             }
@@ -375,6 +387,6 @@ fn table(world: &mut TestShard, found: &mut String) {
             item_name(&id),
             row.destination.as_str()
         );
-        writeln!(found, "{line}").expect("a string");
+        writeln!(output, "{line}").expect("a string");
     }
 }

@@ -22,7 +22,7 @@ fn world(messages: u128) -> TestShard {
     world
 }
 
-fn all(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<ItemId> {
+fn list_all_pages(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<ItemId> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         let page = list(&mut world.rows, filter, after, limit);
@@ -36,12 +36,12 @@ fn all(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<ItemId> {
 }
 
 #[test]
-fn a_list_in_pages_is_the_whole_list() {
+fn paginated_list_returns_all_items() {
     let mut world = world(700);
-    let whole = all(&mut world, &Filter::default(), 1_000);
+    let whole = list_all_pages(&mut world, &Filter::default(), 1_000);
     assert_eq!(whole.len(), 1_400);
     for limit in [1, 7, 256, 257] {
-        assert_eq!(all(&mut world, &Filter::default(), limit), whole);
+        assert_eq!(list_all_pages(&mut world, &Filter::default(), limit), whole);
     }
 }
 
@@ -52,29 +52,35 @@ fn filters_select_matching_items() {
         destination: Some(destination(domain)),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &to("odd.example"), 3).len(), 5);
-    assert_eq!(all(&mut world, &to("none.example"), 3).len(), 0);
+    assert_eq!(list_all_pages(&mut world, &to("odd.example"), 3).len(), 5);
+    assert_eq!(list_all_pages(&mut world, &to("none.example"), 3).len(), 0);
     let third = Filter {
         message: Some(ulid(START_MS, 3)),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &third, 1).len(), 2);
+    assert_eq!(list_all_pages(&mut world, &third, 1).len(), 2);
     let sender = |text: &str| Filter {
         sender: Some(text.into()),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &sender("SENDER@example.com"), 9).len(), 20);
-    assert_eq!(all(&mut world, &sender("ender@example.com"), 9).len(), 0);
+    assert_eq!(
+        list_all_pages(&mut world, &sender("SENDER@example.com"), 9).len(),
+        20
+    );
+    assert_eq!(
+        list_all_pages(&mut world, &sender("ender@example.com"), 9).len(),
+        0
+    );
     let recipient = Filter {
         recipient: Some("r11@both.example".into()),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &recipient, 4).len(), 10);
+    assert_eq!(list_all_pages(&mut world, &recipient, 4).len(), 10);
     let items = vec![ItemId {
         message: ulid(START_MS, 4),
         number: 1,
     }];
-    let hold = Admin {
+    let hold = AdminItemsCommand {
         action: AdminAction::Hold,
         items: items.clone(),
         actor: "eve".into(),
@@ -85,11 +91,11 @@ fn filters_select_matching_items() {
         state: Some(StateName::Held),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &held, 1), items);
+    assert_eq!(list_all_pages(&mut world, &held, 1), items);
 }
 
 #[test]
-fn the_null_path_and_letters_of_any_case_are_found() {
+fn filters_match_null_sender_and_ignore_case() {
     let mut world = TestShard::new();
     let mut appended = |n, return_path: &str, recipients: &[&str]| {
         let mut facts = message(ulid(START_MS, n), &[("a.example", 1)]);
@@ -160,14 +166,20 @@ fn delivered_recipients_are_not_listed() {
     let listed = list(&mut world.rows, &Filter::default(), None, 9).items;
     let open: Vec<&str> = listed[0].recipients.iter().map(|r| &**r).collect();
     assert_eq!(open, ["r01@a.example", "r02@a.example"]);
-    let last = listed[0].deferral.as_ref();
+    let last = listed[0].last_deferral.as_ref();
     assert_eq!(last.map(|last| last.code), Some(451));
-    let of = |recipient: &str| Filter {
+    let recipient_filter = |recipient: &str| Filter {
         recipient: Some(recipient.into()),
         ..Filter::default()
     };
-    assert_eq!(all(&mut world, &of("r00@a.example"), 9), []);
-    assert_eq!(all(&mut world, &of("r02@a.example"), 9), [id]);
+    assert_eq!(
+        list_all_pages(&mut world, &recipient_filter("r00@a.example"), 9),
+        []
+    );
+    assert_eq!(
+        list_all_pages(&mut world, &recipient_filter("r02@a.example"), 9),
+        [id]
+    );
 }
 
 #[test]
@@ -189,12 +201,12 @@ fn filters_by_arrival_and_expiry_time() {
     assert_eq!(found(arrived, expires), 1);
     assert_eq!(found(arrived - 1, expires), 0);
     assert_eq!(found(arrived, expires - 1), 0);
-    // IDs increase with time, so much newer ones are not scanned.
+    // Message IDs increase with time, so the scan stops at IDs much newer than `arrived_until`.
     assert_eq!(found(arrived - 3_600_000, expires), 0);
 }
 
 #[test]
-fn one_list_looks_at_a_bounded_number_of_rows() {
+fn list_scans_a_bounded_number_of_rows() {
     let mut world = world(LIST_SCAN_ROWS_MAX as u128 / 2 + 10);
     let none = Filter {
         destination: Some(destination("none.example")),
@@ -208,7 +220,7 @@ fn one_list_looks_at_a_bounded_number_of_rows() {
 }
 
 #[test]
-fn a_summary_counts_and_pages() {
+fn summary_has_counts_and_is_paginated() {
     let mut world = world(10);
     let first = summary(&mut world.rows, None, 2);
     assert_eq!((first.shard.messages, first.shard.waiting), (10, 20));
@@ -244,7 +256,7 @@ fn show_finds_queued_and_recently_finished_messages() {
             number: 1,
         },
     ];
-    let drop = Admin {
+    let drop = AdminItemsCommand {
         action: AdminAction::Drop,
         items,
         actor: "eve".into(),
@@ -252,7 +264,7 @@ fn show_finds_queued_and_recently_finished_messages() {
     };
     world.apply(Command::Admin(drop));
     match show(&mut world.rows, id) {
-        MessageDetails::Finished(row) => assert_eq!(row.ending, MessageOutcome::Dropped),
+        MessageDetails::Finished(row) => assert_eq!(row.outcome, MessageOutcome::Dropped),
         other => panic!("{other:?}"),
     }
     assert_eq!(

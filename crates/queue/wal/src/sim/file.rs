@@ -16,8 +16,8 @@ pub(super) struct SimFile {
 }
 
 impl SimFile {
-    fn step(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
-        let (state, fails) = self.disk.step()?;
+    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
+        let (state, fails) = self.disk.begin_operation()?;
         if state.epoch != self.epoch {
             return Err(io::Error::other("the file was opened before the crash"));
         }
@@ -27,7 +27,7 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let (mut state, fails) = self.step()?;
+        let (mut state, fails) = self.begin_operation()?;
         let grows =
             (at + bytes.len() as u64).saturating_sub(state.files[self.inode].cached.len() as u64);
         if grows > state.free() {
@@ -47,7 +47,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
-        let (state, _) = self.step()?;
+        let (state, _) = self.begin_operation()?;
         let requested = at..at + into.len() as u64;
         let hit = |(inode, range): &(usize, Range<u64>)| {
             *inode == self.inode && range.start < requested.end && requested.start < range.end
@@ -63,7 +63,7 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let (mut state, fails) = self.step()?;
+        let (mut state, fails) = self.begin_operation()?;
         if fails {
             return state.fail();
         }
@@ -76,7 +76,7 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let (mut state, fails) = self.step()?;
+        let (mut state, fails) = self.begin_operation()?;
         let grows = len.saturating_sub(state.files[self.inode].cached.len() as u64);
         if grows > state.free() {
             return Err(io::ErrorKind::StorageFull.into());
@@ -88,11 +88,12 @@ impl DiskFile for SimFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.step()?.0.files[self.inode].cached.len() as u64)
+        Ok(self.begin_operation()?.0.files[self.inode].cached.len() as u64)
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        // Not counted as an interruptible operation, because the device is not modified.
+        // This does not count as an operation that a simulated power failure can interrupt, because
+        // the device is not modified.
         self.disk.lock().files[self.inode].drop_cache();
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::{Log, OpenError, ReadError, SimDisk, WriteError};
-use super::{entry, open, small, task, voted};
+use super::{entry, open, small_config, task, vote_task};
 
 /// Writes two batches and a durability marker, then restarts. Every flipped bit is detected and
 /// nothing is silently dropped.
@@ -12,7 +12,10 @@ use super::{entry, open, small, task, voted};
 fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
-    let written = writer.write(&[voted(1, 1, 1, 1), task(1, 2, vec![entry(1, 1, 3_000, 0)])])?;
+    let written = writer.write(&[
+        vote_task(1, 1, 1, 1),
+        task(1, 2, vec![entry(1, 1, 3_000, 0)]),
+    ])?;
     writer.write(&[task(1, 3, vec![entry(2, 1, 500, 0)])])?;
     writer.mark_durable()?;
     let record = written[1].locations[0].1.offset as usize;
@@ -20,7 +23,7 @@ fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::erro
     for at in (0..100).chain(record..record + 3_000).step_by(7) {
         disk.kill_process();
         assert!(disk.flip_bit(segment, at));
-        let opened = Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small());
+        let opened = Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small_config());
         assert!(
             matches!(opened, Err(OpenError::Corrupt { segment: 1, .. })),
             "byte {at}: {opened:?}"
@@ -67,24 +70,24 @@ fn restarted_segment_does_not_mark_torn_tail_durable() -> Result<(), Box<dyn std
         writer.write(&[task(1, last, vec![entry(last, 1, 9_000, 0)])])?;
     }
     let second = Path::new("/log/seg-0000000000000002.g0");
-    let begun_twice = |disk: &SimDisk, lost: std::ops::Range<usize>| {
+    let zero_range = |disk: &SimDisk, lost: std::ops::Range<usize>| {
         let mut contents = disk.contents();
         let bytes = contents.get_mut(second).expect("it was begun");
         let to = lost.end.min(bytes.len());
         bytes[lost.start..to].fill(0);
         disk.restore_contents(&contents);
     };
-    begun_twice(&disk, 4096..usize::MAX);
+    zero_range(&disk, 4096..usize::MAX);
     let (mut writer, _, recovered) = open(&disk);
     assert_eq!(recovered.groups[&1].last_index(), last - 1);
     writer.write(&[task(1, last, vec![entry(last, 1, 9_000, 1)])])?;
-    begun_twice(&disk, 0..4096);
+    zero_range(&disk, 0..4096);
     assert_eq!(open(&disk).2.groups[&1].last_index(), last - 1);
     Ok(())
 }
 
 #[test]
-fn a_flipped_bit_is_noticed_by_the_reader() -> Result<(), Box<dyn std::error::Error>> {
+fn reader_detects_flipped_bit() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, reader, _) = open(&disk);
     let written = writer.write(&[task(1, 1, vec![entry(1, 1, 3_000, 0)])])?;
@@ -101,7 +104,7 @@ fn a_flipped_bit_is_noticed_by_the_reader() -> Result<(), Box<dyn std::error::Er
 }
 
 #[test]
-fn a_segment_that_disappeared_is_noticed() -> Result<(), Box<dyn std::error::Error>> {
+fn missing_segment_fails_open() -> Result<(), Box<dyn std::error::Error>> {
     use super::super::Disk;
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
@@ -109,7 +112,7 @@ fn a_segment_that_disappeared_is_noticed() -> Result<(), Box<dyn std::error::Err
         writer.write(&[task(1, index, vec![entry(index, 1, 8_000, 0)])])?;
     }
     disk.unlink("/log/seg-0000000000000002.g0".as_ref())?;
-    let opened = Log::open_on(Arc::new(disk), "/log".as_ref(), small());
+    let opened = Log::open_on(Arc::new(disk), "/log".as_ref(), small_config());
     assert!(opened.is_err_and(|error| error.to_string().contains("missing")));
     Ok(())
 }
@@ -126,15 +129,15 @@ fn after_a_failed_sync_the_writer_never_writes_again() {
     assert!(open(&disk).2.groups.is_empty());
 }
 
-/// rabbit#12366, restate#2415: a replica that lost its disk must not come back as if it had never
-/// promised anything.
+/// A replica that lost its disk must not restart as if it had never voted or acknowledged anything
+/// (rabbit#12366, restate#2415).
 #[test]
 fn trap_14_initialized_log_differs_from_lost_log() {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, found) = open(&disk);
     assert_eq!(found.segments, 0, "nothing was promised yet");
-    writer.begin().expect("there is room");
-    writer.begin().expect("once is enough");
+    writer.initialize().expect("there is room");
+    writer.initialize().expect("once is enough");
     disk.restart();
     let (_, _, found) = open(&disk);
     assert_eq!((found.segments, found.torn_bytes), (1, 0));

@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::super::{Disk, Log, LogConfig, OpenError, ReadError, RecoveredLog, SimDisk, WriteTask};
-use super::{entry, open, small, task, voted};
+use super::{entry, open, small_config, task, vote_task};
 
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Writes three 64 KiB segments with three groups, votes, an overwritten suffix, a truncation and a
 /// durability marker.
-fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
+fn write_three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     writer
-        .write(&[voted(1, 1, 1, 2), voted(2, 1, 1, 3)])
+        .write(&[vote_task(1, 1, 1, 2), vote_task(2, 1, 1, 3)])
         .unwrap();
     let mut next = [1; 3];
     let mut number = 2;
@@ -32,7 +32,7 @@ fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
             .unwrap();
         (*at, number) = (*at + 2, number + 1);
     }
-    // A later leader overwrites the end of group 3.
+    // Overwrite the last entry of group 3, as a later leader would.
     let last = next[2] - 1;
     let over = WriteTask {
         hard_state: Some(super::HardState {
@@ -52,17 +52,18 @@ fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
     (disk, contents, last_batch)
 }
 
-/// The metadata are durable up to all but the last two entries of groups 1 and 2; group 3 has none.
+/// Returns a log config in which groups 1 and 2 have durably applied all but their last two
+/// entries, and group 3 has applied none.
 fn config(recovered: &RecoveredLog) -> LogConfig {
     let applied = [1, 2].map(|group| (group, recovered.groups[&group].last_index() - 2));
     LogConfig {
         applied: applied.into_iter().collect(),
-        ..small()
+        ..small_config()
     }
 }
 
 #[derive(Default, Debug)]
-struct Tally {
+struct OutcomeCounts {
     harmless: usize,
     reported: usize,
     dropped: usize,
@@ -74,27 +75,27 @@ struct CorruptionHarness {
     before: Contents,
     intact: RecoveredLog,
     /// Expected result when the last batch, not known to be durable, is dropped.
-    shorter: Option<RecoveredLog>,
+    without_last_batch: Option<RecoveredLog>,
     last_batch: (u64, u64),
-    tally: Tally,
+    tally: OutcomeCounts,
 }
 
 impl CorruptionHarness {
     fn new(marked: bool) -> CorruptionHarness {
-        let (disk, before, last_batch) = three_segments(marked);
+        let (disk, before, last_batch) = write_three_segments(marked);
         let (_, _, whole) = open(&disk);
         CorruptionHarness {
             disk,
             before,
             intact: whole,
-            shorter: None,
+            without_last_batch: None,
             last_batch,
-            tally: Tally::default(),
+            tally: OutcomeCounts::default(),
         }
     }
 
     /// Corrupts one byte and checks the outcome of recovery.
-    fn try_one(&mut self, path: &PathBuf, at: usize, mask: u8) {
+    fn check_flipped_byte(&mut self, path: &PathBuf, at: usize, mask: u8) {
         self.disk.restore_contents(&self.before);
         self.disk.damage(path, at, mask);
         let opened = Log::open_on(
@@ -138,7 +139,10 @@ impl CorruptionHarness {
                     }
                     return;
                 }
-                let shorter = self.shorter.as_ref().map(|shorter| &shorter.groups);
+                let shorter = self
+                    .without_last_batch
+                    .as_ref()
+                    .map(|shorter| &shorter.groups);
                 assert_eq!(
                     Some(&found.groups),
                     shorter,
@@ -151,7 +155,7 @@ impl CorruptionHarness {
     }
 
     /// Makes 512 bytes unreadable and checks the outcome of recovery.
-    fn try_unreadable(&mut self, path: &Path, at: u64) {
+    fn check_unreadable_sector(&mut self, path: &Path, at: u64) {
         self.disk.restore_contents(&self.before);
         assert!(self.disk.fail_read(path, at..at + 512));
         let disk = Arc::new(self.disk.clone());
@@ -182,17 +186,17 @@ impl CorruptionHarness {
         }
     }
 
-    fn all(&mut self, step: usize) {
+    fn check_all_bytes(&mut self, step: usize) {
         let files: Vec<_> = self
             .before
             .iter()
-            .map(|(path, octets)| (path.clone(), octets.len()))
+            .map(|(path, len)| (path.clone(), len.len()))
             .filter(|(path, _)| path.to_string_lossy().contains("/seg-"))
             .collect();
         assert_eq!(files.len(), 3);
-        for (path, octets) in files {
-            for at in (0..octets).step_by(step) {
-                self.try_one(&path, at, 1 << (at % 8));
+        for (path, len) in files {
+            for at in (0..len).step_by(step) {
+                self.check_flipped_byte(&path, at, 1 << (at % 8));
             }
         }
     }
@@ -201,9 +205,9 @@ impl CorruptionHarness {
 #[test]
 fn trap_9_flipped_byte_is_reported_or_fails_open() {
     let mut flips = CorruptionHarness::new(true);
-    flips.all(1);
+    flips.check_all_bytes(1);
     println!("{:?}", flips.tally);
-    let Tally {
+    let OutcomeCounts {
         harmless,
         reported: named,
         dropped,
@@ -226,8 +230,8 @@ fn trap_9_only_unmarked_last_batch_can_be_a_torn_tail() {
     let last = PathBuf::from("/log").join(super::super::record::segment_name(segment));
     flips.disk.restore_contents(&flips.before);
     flips.disk.damage(&last, offset as usize + 8, 0xff);
-    flips.shorter = Some(open(&flips.disk).2);
-    flips.all(7);
+    flips.without_last_batch = Some(open(&flips.disk).2);
+    flips.check_all_bytes(7);
     println!("{:?}", flips.tally);
     assert!(
         flips.tally.dropped > 50 && flips.tally.dropped < 600,
@@ -246,15 +250,15 @@ fn trap_9_unreadable_sector_is_reported_or_fails_open() {
         .before
         .iter()
         .filter(|(path, _)| path.to_string_lossy().contains("/seg-"))
-        .map(|(path, octets)| (path.clone(), octets.len() as u64))
+        .map(|(path, len)| (path.clone(), len.len() as u64))
         .collect();
-    for (path, octets) in files {
-        for at in (0..octets).step_by(512) {
-            flips.try_unreadable(&path, at);
+    for (path, len) in files {
+        for at in (0..len).step_by(512) {
+            flips.check_unreadable_sector(&path, at);
         }
     }
     println!("{:?}", flips.tally);
-    let Tally {
+    let OutcomeCounts {
         harmless,
         reported: named,
         refused,

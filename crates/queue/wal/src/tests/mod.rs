@@ -1,12 +1,12 @@
-//! The log against a real disk, a disk that crashes, and a model.
+//! Tests of the write-ahead log on a real disk, on a crash-simulating disk, and against a model.
 
 mod damage;
 mod flips;
+mod full_disk;
 mod model;
 mod real;
-mod room;
+mod salvage;
 mod snapshot;
-mod survey;
 mod walk;
 
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use super::{
 };
 use queue::ClusterId;
 
-/// A small log: segments of about 64 KiB.
-fn small() -> LogConfig {
+/// Returns a log config with small segments of about 64 KiB.
+fn small_config() -> LogConfig {
     LogConfig {
         segment_bytes: 64 << 10,
         max_entry_bytes: 16 << 10,
@@ -31,13 +31,13 @@ fn small() -> LogConfig {
 }
 
 fn open(disk: &SimDisk) -> (LogWriter, LogReader, RecoveredLog) {
-    match Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small()) {
+    match Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small_config()) {
         Ok(opened) => opened,
         Err(error) => panic!("the log does not open: {error}"),
     }
 }
 
-/// An entry whose bytes follow from its index, its term and `salt`.
+/// Returns an entry of `len` bytes whose content is derived from `index`, `term` and `salt`.
 fn entry(index: u64, term: u64, len: usize, salt: u64) -> Entry {
     let byte = |at: usize| (index * 31 + term * 7 + salt * 3 + at as u64) as u8;
     Entry {
@@ -60,7 +60,7 @@ fn task(group: u32, number: u64, entries: Vec<Entry>) -> WriteTask {
     }
 }
 
-fn voted(group: u32, number: u64, term: u64, vote: u64) -> WriteTask {
+fn vote_task(group: u32, number: u64, term: u64, vote: u64) -> WriteTask {
     let hard_state = Some(HardState {
         term,
         vote,

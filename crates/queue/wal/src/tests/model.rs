@@ -10,52 +10,54 @@ use super::{entry, open};
 
 /// Expected state of one group's log.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Group {
+struct GroupModel {
     hard_state: HardState,
     entries: BTreeMap<u64, Entry>,
     truncated: (u64, u64),
 }
 
-type Model = BTreeMap<u32, Group>;
+type Model = BTreeMap<u32, GroupModel>;
 
 /// One record of a task. The writer may split a task between records.
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelRecord {
     HardState(u32, HardState),
     Entry(u32, Entry),
 }
 
-struct History {
+struct CrashHarness {
     rng_state: u64,
     disk: SimDisk,
     writer: LogWriter,
     reader: LogReader,
-    /// Everything acknowledged.
+    /// The expected log state, built from all acknowledged writes.
     model: Model,
     number: u64,
     crashes: u64,
 }
 
-fn steps(tasks: &[WriteTask]) -> Vec<Step> {
+fn steps(tasks: &[WriteTask]) -> Vec<ModelRecord> {
     let mut steps = Vec::new();
     for task in tasks {
         steps.extend(
             task.hard_state
-                .map(|state| Step::HardState(task.group, state)),
+                .map(|state| ModelRecord::HardState(task.group, state)),
         );
         steps.extend(
             task.entries
                 .iter()
-                .map(|entry| Step::Entry(task.group, entry.clone())),
+                .map(|entry| ModelRecord::Entry(task.group, entry.clone())),
         );
     }
     steps
 }
 
-fn apply(model: &mut Model, step: &Step) {
+fn apply(model: &mut Model, step: &ModelRecord) {
     match step {
-        Step::HardState(group, state) => model.entry(*group).or_default().hard_state = *state,
-        Step::Entry(group, entry) => {
+        ModelRecord::HardState(group, state) => {
+            model.entry(*group).or_default().hard_state = *state
+        }
+        ModelRecord::Entry(group, entry) => {
             let group = model.entry(*group).or_default();
             group.entries.split_off(&entry.index);
             group.entries.insert(entry.index, entry.clone());
@@ -65,7 +67,7 @@ fn apply(model: &mut Model, step: &Step) {
 
 /// Returns whether the recovered group matches the model. Its truncation point and commit index may
 /// lag.
-fn matches_model(model: &Group, found: &RecoveredGroup) -> bool {
+fn matches_model(model: &GroupModel, found: &RecoveredGroup) -> bool {
     let votes = (model.hard_state.term, model.hard_state.vote)
         == (found.hard_state.term, found.hard_state.vote);
     let last = model.entries.keys().next_back().copied().unwrap_or(0);
@@ -82,12 +84,12 @@ fn matches_model(model: &Group, found: &RecoveredGroup) -> bool {
 
 /// Returns the group after the longest prefix of unacknowledged steps that matches the recovered
 /// state.
-fn continuation(
+fn match_unacknowledged_prefix(
     group: u32,
     model: &Model,
-    steps: &[Step],
+    steps: &[ModelRecord],
     found: &RecoveredGroup,
-) -> Option<Group> {
+) -> Option<GroupModel> {
     let mut candidate = model.clone();
     let mut matches = None;
     for at in 0..=steps.len() {
@@ -104,7 +106,7 @@ fn continuation(
 }
 
 /// Summarizes a group without its payloads, for failure messages.
-fn brief(group: &Group) -> String {
+fn summarize_group(group: &GroupModel) -> String {
     let entries: Vec<_> = group
         .entries
         .values()
@@ -116,7 +118,7 @@ fn brief(group: &Group) -> String {
     )
 }
 
-impl History {
+impl CrashHarness {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(2 << 20, seed);
         let (writer, reader, _) = open(&disk);
@@ -131,7 +133,7 @@ impl History {
         }
     }
 
-    fn pick(&mut self, below: u64) -> u64 {
+    fn random_below(&mut self, below: u64) -> u64 {
         self.rng_state = self
             .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -141,7 +143,7 @@ impl History {
 
     fn tasks(&mut self) -> Vec<WriteTask> {
         let mut ahead = self.model.clone();
-        (0..1 + self.pick(4))
+        (0..1 + self.random_below(4))
             .map(|_| self.task(&mut ahead))
             .collect()
     }
@@ -149,27 +151,27 @@ impl History {
     /// Generates a valid next Raft task: entries that append or overwrite an untruncated suffix,
     /// with non-decreasing terms.
     fn task(&mut self, ahead: &mut Model) -> WriteTask {
-        let id = self.pick(3) as u32;
+        let id = self.random_below(3) as u32;
         let group = ahead.entry(id).or_default().clone();
         self.number += 1;
         let last = group.entries.keys().next_back().copied().unwrap_or(0);
         let mut term = group.hard_state.term.max(1);
         let mut from = last + 1;
         let mut hard_state = None;
-        if self.pick(4) == 0 {
+        if self.random_below(4) == 0 {
             term += 1;
             let floor = group.truncated.0.max(group.hard_state.commit);
-            from -= self.pick((last - floor).min(5) + 1);
+            from -= self.random_below((last - floor).min(5) + 1);
             hard_state = Some(HardState {
                 term,
-                vote: self.pick(4),
+                vote: self.random_below(4),
                 commit: group.hard_state.commit,
             });
-        } else if self.pick(3) == 0 {
+        } else if self.random_below(3) == 0 {
             let commit = group
                 .hard_state
                 .commit
-                .max(last.saturating_sub(self.pick(3)));
+                .max(last.saturating_sub(self.random_below(3)));
             hard_state = Some(HardState {
                 term,
                 vote: group.hard_state.vote,
@@ -177,13 +179,14 @@ impl History {
             });
         }
         let mut entries = Vec::new();
-        for index in from..from + self.pick(4) {
-            let (len, salt) = (8 + self.pick(9_000) as usize, self.number);
+        for index in from..from + self.random_below(4) {
+            let (len, salt) = (8 + self.random_below(9_000) as usize, self.number);
             entries.push(entry(index, term, len, salt));
         }
-        // A follower hears of the commit together with the entries.
+        // Sometimes commit the new entries in the same task, as when a follower receives the commit
+        // index together with the entries.
         if let (Some(state), Some(last)) = (&mut hard_state, entries.last())
-            && self.pick(2) == 0
+            && self.random_below(2) == 0
         {
             state.commit = last.index;
         }
@@ -193,7 +196,7 @@ impl History {
             entries,
             hard_state,
             reset: None,
-            urgent: self.pick(4) == 0,
+            urgent: self.random_below(4) == 0,
         };
         steps(std::slice::from_ref(&task))
             .iter()
@@ -222,8 +225,8 @@ impl History {
         }
     }
 
-    /// One call of `write`. A crash in it leaves some prefix of what was not acknowledged, and
-    /// nothing else.
+    /// Writes a random set of tasks and updates the model. After a crash, only a prefix of the
+    /// unacknowledged records may survive.
     fn write(&mut self) {
         let tasks = self.tasks();
         match self.writer.write(&tasks) {
@@ -237,7 +240,7 @@ impl History {
                 // Unwritten tasks are either retried or lost in a crash. The model must hold in
                 // both cases.
                 let left: Vec<WriteTask> = unwritten.iter().map(|at| tasks[*at].clone()).collect();
-                if self.pick(2) == 0 {
+                if self.random_below(2) == 0 {
                     self.restart(&left)
                 } else {
                     self.try_again(&left)
@@ -250,7 +253,7 @@ impl History {
     fn try_again(&mut self, tasks: &[WriteTask]) {
         self.free_segments();
         let _ = self.writer.mark_durable();
-        if self.pick(2) == 0 {
+        if self.random_below(2) == 0 {
             self.disk.set_foreign_bytes(0);
         }
         self.writer.segments().maintain();
@@ -259,7 +262,7 @@ impl History {
             Err(WriteError::NoSpace { written, unwritten }) => {
                 self.acknowledge(tasks, &written);
                 let left: Vec<WriteTask> = unwritten.iter().map(|at| tasks[*at].clone()).collect();
-                if self.pick(3) == 0 {
+                if self.random_below(3) == 0 {
                     self.restart(&left)
                 } else {
                     self.try_again(&left)
@@ -279,12 +282,12 @@ impl History {
             let term = group.entries.get(&index).map_or(0, |entry| entry.term);
             if index > group.truncated.0 {
                 group.truncated = (index, term);
-                self.writer.set_group_state(id, (index, term));
+                self.writer.set_truncation_point(id, (index, term));
             }
         }
         let segments = self.writer.segments();
         for segment in segments.truncatable() {
-            if self.pick(3) > 0 {
+            if self.random_below(3) > 0 {
                 segments.release(segment);
             }
         }
@@ -292,16 +295,16 @@ impl History {
 
     fn restart(&mut self, unacknowledged: &[WriteTask]) {
         self.crashes += 1;
-        if self.pick(2) == 0 {
+        if self.random_below(2) == 0 {
             self.disk.restart();
         } else {
             self.disk.kill_process();
         }
-        if self.pick(3) == 0 {
+        if self.random_below(3) == 0 {
             // Crash again during recovery.
-            let operations = self.pick(40);
+            let operations = self.random_below(40);
             self.disk.crash_after(operations);
-            let config = super::small();
+            let config = super::small_config();
             let opened = super::Log::open_on(
                 std::sync::Arc::new(self.disk.clone()),
                 "/log".as_ref(),
@@ -316,7 +319,7 @@ impl History {
         for id in 0..3 {
             let nothing = RecoveredGroup::default();
             let found = recovered.groups.get(&id).unwrap_or(&nothing);
-            let Some(group) = continuation(id, &self.model, &steps, found) else {
+            let Some(group) = match_unacknowledged_prefix(id, &self.model, &steps, found) else {
                 let entries: Vec<_> = found
                     .entries
                     .iter()
@@ -324,7 +327,7 @@ impl History {
                     .collect();
                 panic!(
                     "group {id}: acknowledged {}\nrecovered {:?}, truncated {:?}, {entries:?}",
-                    brief(&self.model.entry(id).or_default().clone()),
+                    summarize_group(&self.model.entry(id).or_default().clone()),
                     found.hard_state,
                     found.truncated,
                 )
@@ -350,7 +353,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        match self.pick(24) {
+        match self.random_below(24) {
             0..=13 => self.write(),
             14..=16 => self.free_segments(),
             17 => {
@@ -363,11 +366,11 @@ impl History {
             20 => self.disk.fail_next_sync(),
             21 => self.disk.fail_next_write(std::io::ErrorKind::StorageFull),
             22 => {
-                let foreign = self.pick(3) * (700 << 10);
+                let foreign = self.random_below(3) * (700 << 10);
                 self.disk.set_foreign_bytes(foreign);
             }
             _ => {
-                let operations = self.pick(30);
+                let operations = self.random_below(30);
                 self.disk.crash_after(operations);
             }
         }
@@ -380,7 +383,7 @@ impl History {
 fn random_crashes_recover_exactly_the_acknowledged_data() {
     let (mut crashes, mut recycled) = (0, 0);
     for seed in 0..400 {
-        let mut history = History::new(seed);
+        let mut history = CrashHarness::new(seed);
         for _ in 0..120 {
             history.step();
         }

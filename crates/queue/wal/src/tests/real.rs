@@ -3,17 +3,17 @@
 use queue::ClusterId;
 
 use super::super::{HardState, Log, LogConfig, OpenError, ReadError};
-use super::{entry, small, task, voted};
+use super::{entry, small_config, task, vote_task};
 
 #[test]
 fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let (mut writer, reader, recovered) = Log::open(dir.path(), small())?;
+    let (mut writer, reader, recovered) = Log::open(dir.path(), small_config())?;
     assert!(recovered.groups.is_empty());
     let first = entry(1, 1, 10_000, 0);
     let second = entry(2, 1, 300, 0);
     let written = writer.write(&[
-        voted(0, 1, 1, 3),
+        vote_task(0, 1, 1, 3),
         task(5, 1, vec![first.clone(), second.clone()]),
     ])?;
     let locations = &written[1].locations;
@@ -28,7 +28,7 @@ fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     ));
     drop((writer, reader));
 
-    let (_writer, reader, recovered) = Log::open(dir.path(), small())?;
+    let (_writer, reader, recovered) = Log::open(dir.path(), small_config())?;
     assert_eq!(
         recovered.groups[&0].hard_state,
         HardState {
@@ -51,7 +51,7 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
     let dir = tempfile::tempdir()?;
     let config = LogConfig {
         background: true,
-        ..small()
+        ..small_config()
     };
     let (mut writer, reader, _) = Log::open(dir.path(), config.clone())?;
     let mut first = None;
@@ -59,7 +59,7 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
         let written = writer.write(&[task(1, index, vec![entry(index, 1, 8_000, 0)])])?;
         first.get_or_insert(written[0].locations[0].1);
     }
-    writer.set_group_state(1, (40, 1));
+    writer.set_truncation_point(1, (40, 1));
     let segments = writer.segments();
     let dead = segments.truncatable();
     assert!(dead.len() > 3, "{:?}", segments.list());
@@ -100,11 +100,11 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
 #[test]
 fn the_log_of_another_cluster_is_refused() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let (mut writer, _, _) = Log::open(dir.path(), small())?;
-    writer.write(&[voted(0, 1, 1, 1)])?;
+    let (mut writer, _, _) = Log::open(dir.path(), small_config())?;
+    writer.write(&[vote_task(0, 1, 1, 1)])?;
     let other = LogConfig {
         cluster_id: ClusterId([8; 16]),
-        ..small()
+        ..small_config()
     };
     let refused = Log::open(dir.path(), other);
     assert!(

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use super::super::{LogWriter, SimDisk, WriteTask};
 use super::{entry, open, task};
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 /// Writes an old log whose tail conflicts with the snapshot's term, the snapshot at (7, 3), and
 /// later entries.
-fn install(writer: &mut LogWriter) -> Outcome {
+fn install_snapshot(writer: &mut LogWriter) -> TestResult {
     let old = (1..=9).map(|index| entry(index, 1, 900, 0)).collect();
     writer.write(&[task(1, 1, old), task(2, 1, vec![entry(1, 1, 100, 0)])])?;
     let bodies = [
@@ -27,13 +27,13 @@ fn install(writer: &mut LogWriter) -> Outcome {
 }
 
 #[test]
-fn a_crash_leaves_the_old_log_or_the_one_that_follows_the_snapshot() -> Outcome {
+fn snapshot_install_is_atomic_across_crashes() -> TestResult {
     let mut seen = std::collections::BTreeSet::new();
     for crash in 0.. {
         let disk = SimDisk::new(4 << 20, crash);
         let (mut writer, ..) = open(&disk);
         disk.crash_after(crash);
-        let whole = install(&mut writer).is_ok() && !disk.is_down();
+        let whole = install_snapshot(&mut writer).is_ok() && !disk.is_down();
         drop(writer);
         disk.restart();
         let (_, _, found) = open(&disk);
@@ -55,7 +55,7 @@ fn a_crash_leaves_the_old_log_or_the_one_that_follows_the_snapshot() -> Outcome 
 }
 
 #[test]
-fn relocated_bodies_are_readable_while_pinned() -> Outcome {
+fn relocated_bodies_are_readable_while_pinned() -> TestResult {
     let disk = SimDisk::new(8 << 20, 1);
     let (mut writer, reader, _) = open(&disk);
     let segments = writer.segments();
@@ -82,7 +82,8 @@ fn relocated_bodies_are_readable_while_pinned() -> Outcome {
     segments.maintain();
     assert_eq!(reader.read_entry(place, 5, 70)?.data, body, "pinned");
     segments.unpin(1);
-    // Releasing a pinned segment is ignored. The release is retried on every flush.
+    // The earlier release was ignored because the segment was pinned, so release it again, as the
+    // replica does on every flush.
     release();
     writer.mark_durable()?;
     segments.maintain();
@@ -94,7 +95,7 @@ fn relocated_bodies_are_readable_while_pinned() -> Outcome {
 }
 
 #[test]
-fn recovery_ignores_unreferenced_bodies() -> Outcome {
+fn recovery_ignores_unreferenced_bodies() -> TestResult {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, ..) = open(&disk);
     let place = writer.write_bodies(1, &[(70, Bytes::from(vec![9; 100]))])?[0];

@@ -3,16 +3,18 @@
 
 use std::path::PathBuf;
 
-use super::super::record::{BLOCK, HEADER, RecordHeader, RecordType, segment_name};
+use super::super::record::{
+    BLOCK_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType, segment_name,
+};
 use super::super::{LogWriter, SegmentCursor, SegmentItem, Segments, SimDisk, WriteError};
-use super::{entry, open, task, voted};
+use super::{entry, open, task, vote_task};
 
-/// Some sealed segments, with votes, entries and STATE records.
-fn sealed(disk: &SimDisk) -> Result<LogWriter, WriteError> {
+/// Fills several segments with votes, entries and STATE records, and returns the writer.
+fn write_sealed_segments(disk: &SimDisk) -> Result<LogWriter, WriteError> {
     let (mut writer, ..) = open(disk);
     for index in 1..=60 {
         let tasks = [
-            voted(1, index, index, 1),
+            vote_task(1, index, index, 1),
             task(1, 100 + index, vec![entry(index, index, 3_000, 0)]),
             task(2, index, vec![entry(index, 1, 700, 0)]),
         ];
@@ -24,12 +26,15 @@ fn sealed(disk: &SimDisk) -> Result<LogWriter, WriteError> {
 /// Returns the type, start offset and end offset of each record.
 fn records(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
     let mut records = Vec::new();
-    let mut at = BLOCK as usize;
-    while let Some(header) = bytes.get(at..at + HEADER).and_then(RecordHeader::decode) {
-        let next = at + HEADER + header.len as usize;
+    let mut at = BLOCK_BYTES as usize;
+    while let Some(header) = bytes
+        .get(at..at + RECORD_HEADER_BYTES)
+        .and_then(RecordHeader::decode)
+    {
+        let next = at + RECORD_HEADER_BYTES + header.len as usize;
         records.push((header.kind, at, next));
         at = match header.kind {
-            RecordType::BatchEnd => next.next_multiple_of(BLOCK as usize),
+            RecordType::BatchEnd => next.next_multiple_of(BLOCK_BYTES as usize),
             _ => next,
         };
     }
@@ -58,7 +63,7 @@ fn detects_corruption(segments: &Segments, segment: u64) -> bool {
 #[test]
 fn detects_flipped_byte_in_any_sealed_record() {
     let disk = SimDisk::new(4 << 20, 1);
-    let writer = sealed(&disk).unwrap();
+    let writer = write_sealed_segments(&disk).unwrap();
     let segments = writer.segments();
     let ids: Vec<u64> = segments
         .list()
@@ -110,7 +115,7 @@ fn detects_flipped_byte_in_any_sealed_record() {
 #[test]
 fn segment_end_is_known_after_restart() {
     let disk = SimDisk::new(4 << 20, 1);
-    drop(sealed(&disk).unwrap());
+    drop(write_sealed_segments(&disk).unwrap());
     disk.kill_process();
     let (writer, ..) = open(&disk);
     let segments = writer.segments();
@@ -120,7 +125,7 @@ fn segment_end_is_known_after_restart() {
     let begins: Vec<usize> = records
         .iter()
         .map(|(_, from, _)| *from)
-        .filter(|from| from % BLOCK as usize == 0)
+        .filter(|from| from % BLOCK_BYTES as usize == 0)
         .collect();
     assert!(!detects_corruption(&segments, 1));
     assert!(disk.flip_bit(&path, begins[begins.len() - 1] + 9));

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use dns::{Resolver, Scripted};
 use doctor::Verdict::{Fail, Pass, Unknown, Warn};
-use doctor::{Check, Doctor, Finding, Selector, Subject};
+use doctor::{Check, CheckTarget, Doctor, Finding, Selector};
 use net::tls::TlsClients;
 
-const OWN: &str = "_dmarc.news.eu.shop.example";
-const PARENT: &str = "_dmarc.eu.shop.example";
+const OWN_RECORD_NAME: &str = "_dmarc.news.eu.shop.example";
+const PARENT_RECORD_NAME: &str = "_dmarc.eu.shop.example";
 const REJECT: &str = "v=DMARC1; p=reject";
 
 /// Returns the DMARC finding. `sender` is the domain of the return path and of the signature.
-async fn examine(zone: Scripted, sender: &str) -> Finding {
+async fn dmarc_finding(zone: Scripted, sender: &str) -> Finding {
     let doctor = Doctor {
         resolver: Resolver::scripted(Arc::new(zone)),
         tls: TlsClients::new(None).unwrap(),
@@ -20,7 +20,7 @@ async fn examine(zone: Scripted, sender: &str) -> Finding {
         // No MTA-STS host has an address, so nothing connects.
         policy_port: 0,
     };
-    let subject = Subject {
+    let subject = CheckTarget {
         domain: "news.eu.shop.example".into(),
         return_path: Some(sender.into()),
         selectors: vec![Selector {
@@ -28,9 +28,9 @@ async fn examine(zone: Scripted, sender: &str) -> Finding {
             domain: sender.into(),
             key: None,
         }],
-        ..Subject::default()
+        ..CheckTarget::default()
     };
-    let mut findings = doctor.examine(&subject).await.into_iter();
+    let mut findings = doctor.run_checks(&subject).await.into_iter();
     findings.find(|one| one.check == Check::Dmarc).unwrap()
 }
 
@@ -68,11 +68,11 @@ async fn no_record_is_proposed_that_would_weaken_a_policy() {
     ];
     for (own, parent, verdict, found) in cases {
         let zone = Scripted::new()
-            .with_txt(OWN, own)
-            .with_txt(PARENT, &[parent]);
-        let finding = examine(zone, "out.news.eu.shop.example").await;
+            .with_txt(OWN_RECORD_NAME, own)
+            .with_txt(PARENT_RECORD_NAME, &[parent]);
+        let finding = dmarc_finding(zone, "out.news.eu.shop.example").await;
         assert_eq!(finding.verdict, verdict, "{finding:?}");
-        assert!(finding.found.contains(found), "{finding:?}");
+        assert!(finding.description.contains(found), "{finding:?}");
         assert!(
             finding.publish.is_empty() && finding.remove.is_empty(),
             "{finding:?}"
@@ -83,8 +83,8 @@ async fn no_record_is_proposed_that_would_weaken_a_policy() {
 #[tokio::test]
 async fn a_repair_keeps_the_tags_that_receivers_apply() {
     let text = "v=DMARC1; p=reject; p=none; np=reject; psd=n; t=x; t=y";
-    let finding = examine(
-        Scripted::new().with_txt(OWN, &[text]),
+    let finding = dmarc_finding(
+        Scripted::new().with_txt(OWN_RECORD_NAME, &[text]),
         "news.eu.shop.example",
     )
     .await;
@@ -96,16 +96,19 @@ async fn a_repair_keeps_the_tags_that_receivers_apply() {
 
 #[tokio::test]
 async fn a_parent_without_a_record_is_not_aligned() {
-    let zone = || Scripted::new().with_txt(OWN, &[REJECT]);
-    assert_eq!(examine(zone(), "eu.shop.example").await.verdict, Fail);
-    let with_parent = zone().with_txt(PARENT, &[REJECT]);
-    assert_eq!(examine(with_parent, "eu.shop.example").await.verdict, Pass);
+    let zone = || Scripted::new().with_txt(OWN_RECORD_NAME, &[REJECT]);
+    assert_eq!(dmarc_finding(zone(), "eu.shop.example").await.verdict, Fail);
+    let with_parent = zone().with_txt(PARENT_RECORD_NAME, &[REJECT]);
+    assert_eq!(
+        dmarc_finding(with_parent, "eu.shop.example").await.verdict,
+        Pass
+    );
 }
 
 #[tokio::test]
 async fn nothing_is_proposed_when_parent_lookup_fails() {
     let zone = Scripted::new();
-    zone.set_failing(PARENT, true);
-    let finding = examine(zone, "news.eu.shop.example").await;
+    zone.set_failing(PARENT_RECORD_NAME, true);
+    let finding = dmarc_finding(zone, "news.eu.shop.example").await;
     assert_eq!((finding.verdict, finding.publish.len()), (Unknown, 0));
 }

@@ -7,7 +7,7 @@ use dns::{Answer, Resolver, Scripted};
 use doctor::Verdict::{Fail, Pass, Unknown, Warn};
 use doctor::{Check, Finding};
 
-use crate::world::{DKIM, MX, RSA_1024, SPF, World};
+use crate::world::{DKIM, DomainFixture, MX, RSA_1024, SPF};
 
 fn finding_for(findings: &[Finding], check: Check) -> &Finding {
     findings.iter().find(|one| one.check == check).unwrap()
@@ -15,27 +15,27 @@ fn finding_for(findings: &[Finding], check: Check) -> &Finding {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_name_server_makes_every_check_unknown() {
-    let Some(world) = World::start().await else {
+    let Some(fixture) = DomainFixture::start().await else {
         return;
     };
-    let mut by_name = World::start().await.unwrap();
+    let mut by_name = DomainFixture::start().await.unwrap();
     by_name.subject.addresses.clear();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = || Resolver::with_name_servers(&[silent.local_addr().unwrap()]).unwrap();
     let (given, derived) = tokio::join!(
-        world.examine_with_resolver(resolver()),
-        by_name.examine_with_resolver(resolver())
+        fixture.run_checks_with_resolver(resolver()),
+        by_name.run_checks_with_resolver(resolver())
     );
     assert_eq!((given.len(), derived.len()), (8, 7));
     for one in given.iter().chain(&derived) {
         assert_eq!(one.verdict, Unknown, "{one:?}");
-        assert!(one.remove.is_empty() && one.publish.is_empty() && one.serve.is_none());
+        assert!(one.remove.is_empty() && one.publish.is_empty() && one.policy_file.is_none());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_follow_up_lookup_is_unknown() {
-    let Some(world) = World::start().await else {
+    let Some(fixture) = DomainFixture::start().await else {
         return;
     };
     let script = Scripted::new()
@@ -46,8 +46,8 @@ async fn failed_follow_up_lookup_is_unknown() {
         )
         .with_txt("_mta-sts.shop.example", &["v=STSv1; id=1"])
         .with_mx("shop.example", &[(10, "mail.shop.example")])
-        .with_ptr(world.subject.addresses[0], &["mail.shop.example"])
-        .with_ptr(world.subject.addresses[1], &["mail.shop.example"]);
+        .with_ptr(fixture.subject.addresses[0], &["mail.shop.example"])
+        .with_ptr(fixture.subject.addresses[1], &["mail.shop.example"]);
     for name in [
         "down.example",
         "shop.example._report._dmarc.down.example",
@@ -60,8 +60,8 @@ async fn failed_follow_up_lookup_is_unknown() {
         "s1._domainkey.shop.example",
         Answer::TempFail("SERVFAIL".into()),
     );
-    for one in world
-        .examine_with_resolver(Resolver::scripted(Arc::new(script)))
+    for one in fixture
+        .run_checks_with_resolver(Resolver::scripted(Arc::new(script)))
         .await
     {
         assert_eq!(one.verdict, Unknown, "{one:?}");
@@ -70,66 +70,70 @@ async fn failed_follow_up_lookup_is_unknown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_inputs_are_derived_or_reported_as_unchecked() {
-    let Some(mut world) = World::start().await else {
+    let Some(mut fixture) = DomainFixture::start().await else {
         return;
     };
-    let given = world.examine().await;
-    world.subject.addresses.clear();
-    assert_eq!(world.examine().await, given);
+    let given = fixture.run_checks().await;
+    fixture.subject.addresses.clear();
+    assert_eq!(fixture.run_checks().await, given);
 
-    world.subject = doctor::Subject {
+    fixture.subject = doctor::CheckTarget {
         domain: "shop.example".into(),
         addresses: vec!["10.1.2.3".parse().unwrap()],
         ..Default::default()
     };
-    for one in world.examine().await {
+    for one in fixture.run_checks().await {
         let needs_input = [Check::Spf, Check::Dkim, Check::Ehlo, Check::Ptr].contains(&one.check);
         assert_eq!(
             one.verdict,
             if needs_input { Warn } else { Pass },
             "{one:?}"
         );
-        assert_eq!(one.found.contains("not checked"), needs_input, "{one:?}");
+        assert_eq!(
+            one.description.contains("not checked"),
+            needs_input,
+            "{one:?}"
+        );
         assert!(one.publish.is_empty(), "{one:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn smart_host_setup_passes_without_relay_addresses() {
-    let Some(mut world) = World::start().await else {
+    let Some(mut fixture) = DomainFixture::start().await else {
         return;
     };
-    let subject = &mut world.subject;
+    let subject = &mut fixture.subject;
     (subject.indirect, subject.inbound, subject.ehlo) = (true, false, None);
     subject.addresses.clear();
-    world.set(SPF, &["include:news.example -all\""]);
-    world.set(MX, &["10 mx.hoster.example."]);
-    world.serve(Some(&crate::world::POLICY.replace("mail.shop", "*.hoster")));
-    let findings = world.examine().await;
+    fixture.set_records(SPF, &["include:news.example -all\""]);
+    fixture.set_records(MX, &["10 mx.hoster.example."]);
+    fixture.set_policy(Some(&crate::world::POLICY.replace("mail.shop", "*.hoster")));
+    let findings = fixture.run_checks().await;
     let verdicts: Vec<_> = findings.iter().map(|one| one.verdict).collect();
     assert_eq!(verdicts, [Pass; 5], "{findings:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spf_lookup_limit_fix_allows_relay_and_keeps_all_senders() {
-    let Some(mut world) = World::start().await else {
+    let Some(mut fixture) = DomainFixture::start().await else {
         return;
     };
     let mut terms = String::new();
     for n in 0..11 {
         terms += &format!("include:{n}.n.example ");
-        world.set(&format!("{n}.n.example. IN TXT"), &["\"v=spf1 -all\""]);
+        fixture.set_records(&format!("{n}.n.example. IN TXT"), &["\"v=spf1 -all\""]);
     }
-    world.set(SPF, &[&format!("{terms}mx -all\"")]);
-    let findings = world.examine().await;
+    fixture.set_records(SPF, &[&format!("{terms}mx -all\"")]);
+    let findings = fixture.run_checks().await;
     assert_eq!(finding_for(&findings, Check::Spf).verdict, Fail);
     assert!(
         finding_for(&findings, Check::Spf).publish[0]
             .value
             .contains(&terms)
     );
-    world.apply_remedies(&findings);
-    let findings = world.examine().await;
+    fixture.apply_remedies(&findings);
+    let findings = fixture.run_checks().await;
     let spf = finding_for(&findings, Check::Spf);
     assert!(
         spf.verdict == Warn && spf.publish.is_empty() && spf.remove.is_empty(),
@@ -143,16 +147,16 @@ async fn spf_lookup_limit_fix_allows_relay_and_keeps_all_senders() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn weak_key_and_private_ehlo_name_propose_no_records() {
-    let Some(mut world) = World::start().await else {
+    let Some(mut fixture) = DomainFixture::start().await else {
         return;
     };
-    world.subject.selectors[0].key = None;
-    world.subject.ehlo = Some("relay.internal".into());
-    world.set(DKIM, &[&format!("\"v=DKIM1; p={RSA_1024}\"")]);
-    let findings = world.examine().await;
+    fixture.subject.selectors[0].key = None;
+    fixture.subject.ehlo = Some("relay.internal".into());
+    fixture.set_records(DKIM, &[&format!("\"v=DKIM1; p={RSA_1024}\"")]);
+    let findings = fixture.run_checks().await;
     let dkim = finding_for(&findings, Check::Dkim);
     assert!(
-        dkim.verdict == Warn && dkim.found.contains("1024"),
+        dkim.verdict == Warn && dkim.description.contains("1024"),
         "{dkim:?}"
     );
     assert_eq!(finding_for(&findings, Check::Ehlo).verdict, Fail);
@@ -164,13 +168,13 @@ async fn weak_key_and_private_ehlo_name_propose_no_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proposing_egress_address_for_mx_host_includes_warning() {
-    let Some(mut world) = World::start().await else {
+    let Some(mut fixture) = DomainFixture::start().await else {
         return;
     };
-    world.subject.addresses = vec!["192.0.2.99".parse().unwrap()];
+    fixture.subject.addresses = vec!["192.0.2.99".parse().unwrap()];
     for (mx, is_shared) in [("mail.shop.example", true), ("mx.hoster.example", false)] {
-        world.subject.mx = Some(mx.into());
-        let findings = world.examine().await;
+        fixture.subject.mx = Some(mx.into());
+        let findings = fixture.run_checks().await;
         let remedy = finding_for(&findings, Check::Ehlo).remedy.as_ref().unwrap();
         assert_eq!(remedy.contains("egress.hostname"), is_shared, "{remedy}");
     }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use dns::Resolver;
-use doctor::{Doctor, Finding, Selector, Subject};
+use doctor::{CheckTarget, Doctor, Finding, Selector};
 use net::tls::TlsClients;
 use parking_lot::Mutex;
 use resource::dkim::PublicKey;
@@ -34,11 +34,11 @@ const NS: &str = "@ NS ns1.invalid.\n";
 const RSA_2048: &str = "MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA4MyH7+sWUWXgzhxjvGRCUQ+POiTvQXLhs6pBWG0VBFE15JJTVpFdrSEPQhJYeLxQx0K3O5ngdHjae8HeR84vq/Tyg+/j1Ba9+0K+D+FS2jdIdHrs9Y3tCE6GwC9RtxbHyERV8BiiQbdfp+ZB4ZqJioMizxicvxUSQ/jwvhyn5/bO/iQ6/suRc1FggPaXvFEJEGrYVoNIt7g6zHuJPlJ7/hjIxLnUxKi4J32pS+O4oRtzjz1qKic87Ie0i6DBBXfHcLgwKdqvzEMbjNdDmQMvPduNLvNQG5dnqtSOCpEpgBR2VNmz6uBIsSqMxR9LTPX4HoIOGvVIaM44QnCr5IMlEwIDAQAB";
 pub const RSA_1024: &str = "MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDcLTuuqLeQSINzwvlxd2UAhZoPFyklhCuylVw2xQWgsoZSPqKw/ndeUrljd+mfKar2huvRn44YCRpDbGusHJK56EH5EZi31ejQvsgy4zloZH5iI42ABji8B4dNXCI8rTigmJR0DbwG6/S2NErVT8je0s7PVxcQL42xIdR4e6GZxwIDAQAB";
 
-pub struct World {
-    pub subject: Subject,
-    /// Lines of zone files.
+pub struct DomainFixture {
+    pub subject: CheckTarget,
+    /// The DNS records to serve, each as a zone file line.
     pub records: Vec<String>,
-    /// The policy that the host serves. `None` makes it return 404.
+    /// The MTA-STS policy that the HTTPS host serves. `None` makes it return 404.
     policy: Arc<Mutex<Option<String>>>,
     knot: Knot,
     name_server: SocketAddr,
@@ -46,25 +46,25 @@ pub struct World {
     tls: TlsClients,
 }
 
-impl World {
+impl DomainFixture {
     /// Starts the servers. Returns `None` if Knot is missing and skipping is allowed.
-    pub async fn start() -> Option<World> {
+    pub async fn start() -> Option<DomainFixture> {
         let port = knot::port(&[LOOPBACK])?;
         let names = vec!["mta-sts.shop.example".to_owned()];
-        let made = rcgen::generate_simple_self_signed(names).unwrap();
+        let certified = rcgen::generate_simple_self_signed(names).unwrap();
         let ca = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&ca, made.cert.pem()).unwrap();
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        std::fs::write(&ca, certified.cert.pem()).unwrap();
+        let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key)
+            .with_single_cert(vec![certified.cert.der().clone()], key)
             .unwrap();
         let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
-        let mut world = World {
-            subject: Subject::default(),
+        let mut fixture = DomainFixture {
+            subject: CheckTarget::default(),
             records: Vec::new(),
             policy: Arc::default(),
             knot: Knot::start(LOOPBACK, port, &ZONES.map(|zone| (zone, NS))),
@@ -73,15 +73,15 @@ impl World {
             tls: TlsClients::new(Some(ca.path())).unwrap(),
         };
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        tokio::spawn(serve(listener, acceptor, world.policy.clone()));
-        world.reset();
-        Some(world)
+        tokio::spawn(serve(listener, acceptor, fixture.policy.clone()));
+        fixture.reset();
+        Some(fixture)
     }
 
     /// Restores the fault-free configuration.
     pub fn reset(&mut self) {
         let key = format!("v=DKIM1; k=rsa; p={RSA_2048}");
-        self.subject = Subject {
+        self.subject = CheckTarget {
             domain: "shop.example".into(),
             addresses: vec![
                 "192.0.2.25".parse().unwrap(),
@@ -95,12 +95,12 @@ impl World {
                 domain: "shop.example".into(),
                 key: Some(PublicKey::from_record(&key).unwrap()),
             }],
-            ..Subject::default()
+            ..CheckTarget::default()
         };
         self.records = vec![
             format!("{SPF} ip4:192.0.2.25 ip6:2001:db8::25 -all\""),
             "shop.example. IN TXT \"site-verification=1\"".into(),
-            format!("{DKIM} {}", resource::dkim::split(&key)),
+            format!("{DKIM} {}", resource::dkim::format_zone_txt(&key)),
             format!("{DMARC} \"v=DMARC1; p=reject\""),
             format!("{MX} 10 mail.shop.example."),
             format!("{STS} \"v=STSv1; id=1\""),
@@ -112,40 +112,40 @@ impl World {
             "news.example. IN TXT \"v=spf1 ip4:198.51.100.0/24 -all\"".into(),
             "mx.hoster.example. IN A 198.51.100.7".into(),
         ];
-        self.serve(Some(POLICY));
+        self.set_policy(Some(POLICY));
     }
 
     /// Replaces all records that start with `prefix` by one record per suffix in `suffixes`.
-    pub fn set(&mut self, prefix: &str, suffixes: &[&str]) {
+    pub fn set_records(&mut self, prefix: &str, suffixes: &[&str]) {
         self.records.retain(|line| !line.starts_with(prefix));
         let lines = suffixes.iter().map(|end| format!("{prefix} {end}"));
         self.records.extend(lines);
     }
 
-    pub fn serve(&self, policy: Option<&str>) {
+    pub fn set_policy(&self, policy: Option<&str>) {
         *self.policy.lock() = policy.map(str::to_owned);
     }
 
     /// Publishes the zones and runs the checks with an empty DNS cache.
-    pub async fn examine(&mut self) -> Vec<Finding> {
+    pub async fn run_checks(&mut self) -> Vec<Finding> {
         for zone in ZONES {
             let is_in = |line: &&String| line.contains(&format!(".{zone}. IN "));
             let lines = self.records.iter().filter(is_in);
             let text: String = lines.map(|line| format!("{line}\n")).collect();
-            self.knot.zone(zone, &format!("{NS}{text}"));
+            self.knot.replace_zone(zone, &format!("{NS}{text}"));
         }
-        self.examine_with_resolver(Resolver::with_name_servers(&[self.name_server]).unwrap())
+        self.run_checks_with_resolver(Resolver::with_name_servers(&[self.name_server]).unwrap())
             .await
     }
 
-    pub async fn examine_with_resolver(&self, resolver: Resolver) -> Vec<Finding> {
+    pub async fn run_checks_with_resolver(&self, resolver: Resolver) -> Vec<Finding> {
         let doctor = Doctor {
             resolver,
             proxies: Default::default(),
             tls: self.tls.clone(),
             policy_port: self.policy_port,
         };
-        doctor.examine(&self.subject).await
+        doctor.run_checks(&self.subject).await
     }
 
     /// Applies the findings' proposed record and policy changes verbatim.
@@ -158,12 +158,12 @@ impl World {
             }
             self.records
                 .extend(finding.publish.iter().map(ToString::to_string));
-            if let Some(file) = &finding.serve {
+            if let Some(file) = &finding.policy_file {
                 assert_eq!(
                     file.url,
                     "https://mta-sts.shop.example/.well-known/mta-sts.txt"
                 );
-                self.serve(Some(&file.text));
+                self.set_policy(Some(&file.text));
             }
         }
     }

@@ -5,18 +5,18 @@ use anyhow::{Context, Result};
 use free_port::free_port;
 use rpc::{QueueClient, Role};
 
-use super::{CLUSTER, Cluster};
+use super::{CLUSTER_ID, Cluster};
 
 impl Cluster {
     pub(super) fn configure_queue_node(&mut self, id: u32, peer: u16, state: &str) -> Result<()> {
         let client = format!("127.0.0.1:{}", free_port()?);
-        self.clients.insert(id, client.clone());
-        self.peers.insert(id, peer);
+        self.client_addresses.insert(id, client.clone());
+        self.peer_ports.insert(id, peer);
         let (id, listen) = (id.to_string(), format!("127.0.0.1:{peer}"));
-        let (initial, shards) = (self.initial.clone(), self.spec.shards.to_string());
+        let (initial, shards) = (self.initial_cluster.clone(), self.spec.shards.to_string());
         let args = [
             "--cluster-id",
-            CLUSTER,
+            CLUSTER_ID,
             "--node-id",
             &id,
             "--initial-cluster",
@@ -48,29 +48,40 @@ impl Cluster {
     /// Wipes a queue node's data and restarts it under its old ID as a joining node.
     pub fn restart_with_empty_disk(&mut self, id: u32) -> Result<()> {
         let name = format!("queue-{id}");
-        let data = self.data(&name);
+        let data = self.data_dir(&name);
         std::fs::remove_dir_all(&data)?;
         std::fs::create_dir(&data)?;
-        let peer = self.peers.get(&id).copied().context("no such queue node")?;
-        std::fs::remove_dir_all(self.pki(&name))?;
+        let peer = self
+            .peer_ports
+            .get(&id)
+            .copied()
+            .context("no such queue node")?;
+        std::fs::remove_dir_all(self.pki_dir(&name))?;
         self.configure_queue_node(id, peer, "existing")?;
         self.spawn(&name)
     }
 
-    /// The queue node that leads the control group, as far as this client knows.
+    /// Returns the name of the queue node that leads the control Raft group, according to the
+    /// topology cached in `admin`.
     pub fn control_leader(&self, admin: &QueueClient) -> Option<String> {
         let view = admin.view();
         let leader = view.leader_of_group(0)?;
-        let (id, _) = self.clients.iter().find(|(_, at)| at.as_str() == leader)?;
+        let (id, _) = self
+            .client_addresses
+            .iter()
+            .find(|(_, at)| at.as_str() == leader)?;
         Some(format!("queue-{id}"))
     }
 
     /// Changes the value of an existing argument, effective at the node's next start.
     pub fn set_argument(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
-        let place = self.node_configs.get_mut(name).context("no such node")?;
-        let at = place.args.iter().position(|arg| arg == argument);
+        let node_config = self.node_configs.get_mut(name).context("no such node")?;
+        let at = node_config.args.iter().position(|arg| arg == argument);
         let at = at.with_context(|| format!("{name} has no {argument}"))?;
-        let old = place.args.get_mut(at + 1).context("it has no value")?;
+        let old = node_config
+            .args
+            .get_mut(at + 1)
+            .context("it has no value")?;
         value.clone_into(old);
         Ok(())
     }

@@ -11,23 +11,23 @@ use edge::Config;
 use proto::v1::MessageFacts;
 use tokio::runtime::Handle;
 
-use super::{Client, DECLARED, World, catalog};
+use super::{Client, DEFAULT_CONFIG, EdgeFixture, catalog};
 
-/// The server of bank.example.
-pub const BANK: &str = "192.0.2.1";
-/// An address with no permissions.
-pub const STRANGER: &str = "198.51.100.7";
-/// An address that `DECLARED` allows to relay.
-pub const SUBMITTER: &str = "127.9.9.9";
-/// The current state machine version, and the last one that does not store the relay's header
-/// fields separately.
-pub const VERSIONS: [u32; 2] = [proto::version::STATE_MACHINE, 3];
+/// IP address of the mail server that the SPF record of bank.example authorizes.
+pub const BANK_SERVER_IP: &str = "192.0.2.1";
+/// A client IP address that may not relay and fails SPF for bank.example.
+pub const UNAUTHORIZED_IP: &str = "198.51.100.7";
+/// A client IP address that the default test config, `DEFAULT_CONFIG`, allows to relay.
+pub const SUBMITTER_IP: &str = "127.9.9.9";
+/// Queue state machine versions to test: the current one, and the last one that does not store the
+/// relay's header fields separately.
+pub const STATE_MACHINE_VERSIONS: [u32; 2] = [proto::version::STATE_MACHINE, 3];
 
 pub const FROM: &str = "ceo@bank.example";
 pub const CONTENT: &str = "From: ceo@bank.example\r\nSubject: pay\r\n\r\nToday.\r\n";
 
 pub struct InboundFixture {
-    pub world: World,
+    pub world: EdgeFixture,
     pub dns: Arc<Scripted>,
 }
 
@@ -40,10 +40,10 @@ pub struct StoredMessage {
 impl InboundFixture {
     /// Starts the fixture. `pool` holds fields of the EdgePool's spec.
     pub async fn new(pool: &str) -> InboundFixture {
-        InboundFixture::with(VERSIONS[0], pool, |_| {}).await
+        InboundFixture::with_config(STATE_MACHINE_VERSIONS[0], pool, |_| {}).await
     }
 
-    pub async fn with(
+    pub async fn with_config(
         version: u32,
         pool: &str,
         adjust: impl FnOnce(&mut Config),
@@ -52,7 +52,7 @@ impl InboundFixture {
             "v=DKIM1; k=ed25519; p={}",
             base64(key().public_key().as_ref())
         );
-        let bank = BANK.parse().unwrap();
+        let bank = BANK_SERVER_IP.parse().unwrap();
         let dns = Scripted::new()
             .with_txt("bank.example", &["v=spf1 ip4:192.0.2.1 -all"])
             .with_txt("_dmarc.bank.example", &["v=DMARC1; p=reject"])
@@ -65,9 +65,9 @@ impl InboundFixture {
             config.resolver = Resolver::scripted(dns.clone());
             adjust(config);
         };
-        let give_up = Duration::from_secs(120);
-        let world = World::start(Handle::current(), version, adjust, give_up).await;
-        world.catalog.send_replace(catalog(&declared(pool)));
+        let append_deadline = Duration::from_secs(120);
+        let world = EdgeFixture::start(Handle::current(), version, adjust, append_deadline).await;
+        world.catalog.send_replace(catalog(&inbound_config(pool)));
         InboundFixture { world, dns }
     }
 
@@ -97,7 +97,7 @@ impl InboundFixture {
     /// Sends a message and returns the final reply.
     pub async fn send(&self, address: &str, to: &[&str], content: &str) -> String {
         let from = match address {
-            SUBMITTER => "a@client.example",
+            SUBMITTER_IP => "a@client.example",
             _ => FROM,
         };
         let mut client = self.client(address).await;
@@ -106,11 +106,11 @@ impl InboundFixture {
 
     /// Sends a message, asserts that it is accepted, and returns the stored message.
     pub async fn send_accepted(&self, address: &str, to: &[&str], content: &str) -> StoredMessage {
-        self.stored(&self.send(address, to, content).await)
+        self.stored_message(&self.send(address, to, content).await)
     }
 
     /// Returns the stored message whose id is in `reply`.
-    pub fn stored(&self, reply: &str) -> StoredMessage {
+    pub fn stored_message(&self, reply: &str) -> StoredMessage {
         let id = reply.strip_prefix("250 2.0.0 queued as ");
         let id = id.unwrap_or_else(|| panic!("{reply}"));
         let mut all = self.world.store.messages().into_iter();
@@ -128,7 +128,7 @@ impl InboundFixture {
 
 impl StoredMessage {
     /// Returns the first header field, unfolded. It must be our `Authentication-Results`.
-    pub fn results(&self) -> String {
+    pub fn auth_results_field(&self) -> String {
         let (field, _) = self
             .text
             .split_once("\r\nReceived: ")
@@ -139,7 +139,7 @@ impl StoredMessage {
 
     #[track_caller]
     pub fn assert_results_contain(&self, words: &[&str]) {
-        let results = self.results();
+        let results = self.auth_results_field();
         for word in words {
             assert!(results.contains(word), "no {word} in {results}");
         }
@@ -157,10 +157,11 @@ impl StoredMessage {
     }
 }
 
-/// Returns `DECLARED`, where inbound.example has the default verification mode, plus off.example,
-/// enforce.example and strict.example.
-pub fn declared(pool: &str) -> String {
-    let mut text = DECLARED.to_owned();
+/// Returns the default test config `DEFAULT_CONFIG` (where inbound.example has the default
+/// verification mode) plus off.example, enforce.example, strict.example and an EdgePool with the
+/// spec fields `pool`.
+pub fn inbound_config(pool: &str) -> String {
+    let mut text = DEFAULT_CONFIG.to_owned();
     let kind = "---\napiVersion: postroad.dev/v1alpha1\nkind:";
     for (name, mode) in [
         ("off", "Off"),
@@ -176,14 +177,14 @@ pub fn declared(pool: &str) -> String {
 }
 
 /// Returns a message with a body of about `bytes` bytes.
-pub fn large(bytes: usize) -> String {
+pub fn message_of_size(bytes: usize) -> String {
     let line = "0123456789012345678901234567890123456789012345678901234567890123456789\r\n";
     CONTENT.to_owned() + &line.repeat(bytes / line.len())
 }
 
 /// Adds a DKIM signature from bank.example over all header fields, which must be single-line and
 /// have distinct names (RFC 6376 section 3.4.1, RFC 8463).
-pub fn signed(content: &str) -> String {
+pub fn dkim_signed(content: &str) -> String {
     let (header, body) = content.split_once("\r\n\r\n").unwrap();
     let names = header.lines().map(|line| line.split(':').next().unwrap());
     let field = format!(

@@ -13,23 +13,23 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     Healthy,
-    /// Connections are closed.
+    /// The milter closes every connection.
     Dead,
-    /// Connections stay open, and nothing is answered.
+    /// The milter keeps connections open but never responds.
     Frozen,
 }
 
-pub struct Milter {
+pub struct FakeMilter {
     pub address: SocketAddr,
     pub health: watch::Sender<Health>,
     /// For each completed message, a transcript of all commands except the body, one per line.
     pub transcripts: Arc<Mutex<Vec<String>>>,
 }
 
-impl Milter {
-    pub async fn start() -> Milter {
+impl FakeMilter {
+    pub async fn start() -> FakeMilter {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let milter = Milter {
+        let milter = FakeMilter {
             address: listener.local_addr().unwrap(),
             health: watch::Sender::new(Health::Healthy),
             transcripts: Arc::default(),
@@ -44,7 +44,7 @@ impl Milter {
     }
 
     /// Returns the EdgePool field that configures this milter. `more` is appended to its entry.
-    pub fn declared(&self, more: &str) -> String {
+    pub fn pool_config(&self, more: &str) -> String {
         format!(
             "milters: [{{name: scan, address: '{}'{more}}}]",
             self.address
@@ -82,7 +82,7 @@ async fn serve(
             b'Q' => return Ok(()),
             b'E' => {
                 transcripts.lock().push(transcript.clone());
-                decide(&transcript, body_bytes)
+                end_of_message_replies(&transcript, body_bytes)
             }
             _ => vec![b"c".into()],
         };
@@ -93,7 +93,7 @@ async fn serve(
     }
 }
 
-fn decide(transcript: &str, body_bytes: usize) -> Vec<Vec<u8>> {
+fn end_of_message_replies(transcript: &str, body_bytes: usize) -> Vec<Vec<u8>> {
     let subject = transcript
         .lines()
         .find_map(|line| line.strip_prefix("LSubject|"));

@@ -29,7 +29,7 @@ pub mod milter;
 
 /// Default config: loopback clients may send as client.example, and anyone may send to
 /// inbound.example.
-pub const DECLARED: &str = "\
+pub const DEFAULT_CONFIG: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: client}
@@ -49,17 +49,18 @@ pub struct StoreContents {
 }
 
 #[derive(Clone, Default)]
-pub struct Store {
+pub struct FakeQueueStore {
     contents: Arc<Mutex<StoreContents>>,
-    /// Releases a blocked message from `slow@`.
-    pub gate: Arc<Notify>,
+    /// Notify this to let the fake queue respond to a message from `slow@`, which it blocks until
+    /// then.
+    pub release_slow_message: Arc<Notify>,
     /// Signalled when a message from `slow@` arrives.
-    pub waiting: Arc<Notify>,
-    /// Chunks are refused.
-    pub chunks_gone: Arc<std::sync::atomic::AtomicBool>,
+    pub slow_message_arrived: Arc<Notify>,
+    /// While set, the fake queue rejects every chunk with `UploadGone`.
+    pub reject_chunks: Arc<std::sync::atomic::AtomicBool>,
 }
 
-impl Store {
+impl FakeQueueStore {
     pub fn messages(&self) -> Vec<(MessageFacts, Bytes)> {
         self.contents.lock().messages.clone()
     }
@@ -69,7 +70,7 @@ impl Store {
     }
 
     /// Handles an append request. Returns `None` to never respond.
-    async fn take(&self, request: What) -> Option<AppendOutcome> {
+    async fn handle_append(&self, request: What) -> Option<AppendOutcome> {
         let append = match request {
             What::Append(append) => append,
             What::Abandon(abandon) => {
@@ -78,7 +79,7 @@ impl Store {
                 return Some(AppendOutcome::UploadGone);
             }
             What::Chunk(chunk) => {
-                if self.chunks_gone.load(std::sync::atomic::Ordering::SeqCst) {
+                if self.reject_chunks.load(std::sync::atomic::Ordering::SeqCst) {
                     return Some(AppendOutcome::UploadGone);
                 }
                 let id = ulid(&chunk.message).unwrap();
@@ -86,7 +87,7 @@ impl Store {
                 let chunks = contents.chunks.entry(id).or_default();
                 assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
                 assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
-                // Like the real queue, whose message row cannot list more chunks.
+                // Enforce the real queue's limit on chunks per message.
                 if chunk.seq >= edge::CHUNKS_MAX {
                     return Some(AppendOutcome::Invalid);
                 }
@@ -102,8 +103,8 @@ impl Store {
             "conflict" => return Some(AppendOutcome::Conflict),
             "busy" => return Some(AppendOutcome::Busy),
             "slow" => {
-                self.waiting.notify_one();
-                self.gate.notified().await;
+                self.slow_message_arrived.notify_one();
+                self.release_slow_message.notified().await;
             }
             _ => {}
         }
@@ -129,8 +130,8 @@ impl Store {
     }
 }
 
-pub struct World {
-    pub store: Store,
+pub struct EdgeFixture {
+    pub store: FakeQueueStore,
     pub edge: Option<Edge>,
     pub address: SocketAddr,
     pub stop: CancellationToken,
@@ -144,18 +145,25 @@ pub fn catalog(text: &str) -> Option<Arc<Catalog>> {
     ))
 }
 
-impl World {
-    pub async fn new() -> World {
-        World::with(|_| {}, Duration::from_secs(120)).await
+impl EdgeFixture {
+    pub async fn new() -> EdgeFixture {
+        EdgeFixture::with_config(|_| {}, Duration::from_secs(120)).await
     }
 
-    pub async fn with(adjust: impl FnOnce(&mut Config), give_up: Duration) -> World {
-        World::on(Handle::current(), adjust, give_up).await
+    pub async fn with_config(
+        adjust: impl FnOnce(&mut Config),
+        append_deadline: Duration,
+    ) -> EdgeFixture {
+        EdgeFixture::on_runtime(Handle::current(), adjust, append_deadline).await
     }
 
     /// Runs the edge on the given runtime, so that its threads can be measured separately.
-    pub async fn on(runtime: Handle, adjust: impl FnOnce(&mut Config), give_up: Duration) -> World {
-        World::start(runtime, 3, adjust, give_up).await
+    pub async fn on_runtime(
+        runtime: Handle,
+        adjust: impl FnOnce(&mut Config),
+        append_deadline: Duration,
+    ) -> EdgeFixture {
+        EdgeFixture::start(runtime, 3, adjust, append_deadline).await
     }
 
     /// Starts the fixture with queue state machine `version`. DNS is empty unless `adjust` sets
@@ -164,8 +172,8 @@ impl World {
         runtime: Handle,
         version: u32,
         adjust: impl FnOnce(&mut Config),
-        give_up: Duration,
-    ) -> World {
+        append_deadline: Duration,
+    ) -> EdgeFixture {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         pki::init("test", &ca).unwrap();
@@ -174,27 +182,31 @@ impl World {
             pki::issue(&ca, role, name, &out).unwrap();
             Arc::new(NodeTls::load(&out).unwrap())
         };
-        let store = Store::default();
+        let store = FakeQueueStore::default();
         let client = ClientConfig {
-            endpoints: vec![serve(store.clone(), node(Role::Queue, "1"), version).await],
+            endpoints: vec![start_fake_queue(store.clone(), node(Role::Queue, "1"), version).await],
             tls: node(Role::Edge, "edge"),
             name: "e1".into(),
         };
         let listen = vec!["127.0.0.1:0".parse().unwrap()];
-        let mut config = Config::new("e1", resource::ProcessName::explicit("mx.test"), listen);
+        let mut config = Config::new(
+            "e1",
+            resource::ProcessHostnames::explicit("mx.test"),
+            listen,
+        );
         config.resolver = dns::Resolver::scripted(dns::Scripted::new());
         adjust(&mut config);
-        let (catalog_tx, catalog_rx) = watch::channel(catalog(DECLARED));
+        let (catalog_tx, catalog_rx) = watch::channel(catalog(DEFAULT_CONFIG));
         let stop = CancellationToken::new();
         let started = stop.clone();
         let edge = runtime.spawn(async move {
-            let queue = QueueClient::with_append_deadline(client, give_up);
+            let queue = QueueClient::with_append_deadline(client, append_deadline);
             edge::start(config, queue, catalog_rx, started).unwrap()
         });
         let edge = edge.await.unwrap();
         let mut readiness = edge.readiness();
         readiness.wait_for(edge::Readiness::is_ready).await.unwrap();
-        World {
+        EdgeFixture {
             store,
             address: edge.addresses()[0],
             edge: Some(edge),
@@ -247,7 +259,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends MAIL, RCPT and DATA, up to the 354 reply.
-    pub async fn begin(&mut self, from: &str, to: &[&str]) {
+    pub async fn begin_data(&mut self, from: &str, to: &[&str]) {
         assert!(
             self.command(&format!("MAIL FROM:<{from}>"))
                 .await
@@ -266,7 +278,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Runs a whole transaction and returns the reply to the final dot. `content` is not
     /// dot-stuffed.
     pub async fn mail(&mut self, from: &str, to: &[&str], content: &[u8]) -> String {
-        self.begin(from, to).await;
+        self.begin_data(from, to).await;
         self.send(content).await;
         self.send(b".\r\n").await;
         self.reply().await
@@ -281,7 +293,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 }
 
-async fn serve(store: Store, tls: Arc<NodeTls>, state_machine: u32) -> String {
+async fn start_fake_queue(store: FakeQueueStore, tls: Arc<NodeTls>, state_machine: u32) -> String {
     let alone = |address: &str| Topology {
         state_machine,
         ..fake_queue::single_node_topology(address, 4)
@@ -289,9 +301,9 @@ async fn serve(store: Store, tls: Arc<NodeTls>, state_machine: u32) -> String {
     FakeQueue::start(tls, alone, Arc::new(store)).await.address
 }
 
-impl fake_queue::Script for Store {
+impl fake_queue::Script for FakeQueueStore {
     async fn append(&self, request: What) -> Reaction<AppendAnswer> {
-        match self.take(request).await {
+        match self.handle_append(request).await {
             Some(outcome) => Reaction::Answer(append_answer(outcome)),
             None => Reaction::Nothing,
         }

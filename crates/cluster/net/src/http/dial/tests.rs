@@ -9,9 +9,9 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-const OK: &str = "HTTP/1.1 200 Connection established\r\n\r\n";
-/// `ann:hunter2`.
-const BASIC: &str = "Basic YW5uOmh1bnRlcjI=";
+const CONNECT_OK_RESPONSE: &str = "HTTP/1.1 200 Connection established\r\n\r\n";
+/// The `Proxy-Authorization` value for the credentials `ann:hunter2`.
+const BASIC_AUTHORIZATION: &str = "Basic YW5uOmh1bnRlcjI=";
 
 struct Fixture {
     resolver: Resolver,
@@ -58,7 +58,7 @@ impl Fixture {
         dialer.connect(&url, &addresses).await
     }
 
-    /// The targets of the requests so far.
+    /// Returns the target of each request that the proxy has received so far.
     fn targets(&self) -> Vec<String> {
         let requests = self.requests.lock();
         let target = |request: &String| request.split(' ').nth(1).unwrap().to_owned();
@@ -68,7 +68,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn the_proxy_never_gets_a_tenants_host_name() {
-    let fixture = Fixture::new(OK).await;
+    let fixture = Fixture::new(CONNECT_OK_RESPONSE).await;
     let unknown = fixture.dial("https://unknown.test", false).await;
     assert!(matches!(unknown, Err(DialError::TenantLookup(_))));
     for url in ["https://known.test", "http://known.test"] {
@@ -87,7 +87,7 @@ async fn an_administrators_host_is_tunnelled_by_name() {
         .await
         .unwrap();
     assert_eq!(fixture.targets(), ["known.test:443", "unknown.test:8443"]);
-    let authorization = format!("\r\nProxy-Authorization: {BASIC}\r\n");
+    let authorization = format!("\r\nProxy-Authorization: {BASIC_AUTHORIZATION}\r\n");
     assert!(fixture.requests.lock()[0].contains(&authorization));
     let mut rest = String::new();
     dialed.socket.read_to_string(&mut rest).await.unwrap();
@@ -96,19 +96,20 @@ async fn an_administrators_host_is_tunnelled_by_name() {
 
 #[tokio::test]
 async fn an_administrators_plain_http_is_forwarded() {
-    let fixture = Fixture::new(OK).await;
+    let fixture = Fixture::new(CONNECT_OK_RESPONSE).await;
     let url = "http://unknown.test:8080/hook?a=b";
     let dialed = fixture.dial(url, true).await.unwrap();
     let mut request = Request::new(());
     dialed.forwarding.unwrap().apply(&mut request);
     assert_eq!(request.uri().to_string(), url);
-    assert_eq!(request.headers()[PROXY_AUTHORIZATION], BASIC);
+    assert_eq!(request.headers()[PROXY_AUTHORIZATION], BASIC_AUTHORIZATION);
 }
 
 #[tokio::test]
 async fn a_failure_names_the_variable_and_quotes_no_credentials() {
     let endless = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(HEADER_BYTES_MAX));
-    // The response, a part of the error, and how many of the two addresses are tried.
+    // Each case: the proxy's response, expected text in the error, and how many of the host's two
+    // addresses are tried.
     for (response, expected, attempts) in [
         ("HTTP/1.1 403 hunter2\r\n\r\n", "[::1]:443 returned 403", 2),
         ("HTTP/1.1 407 hunter2\r\n\r\n", "user name and password", 1),

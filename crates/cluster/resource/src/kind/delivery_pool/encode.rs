@@ -1,4 +1,4 @@
-//! A DeliveryPool: settings of its nodes, and their smart hosts.
+//! Validates a DeliveryPool and converts it to node settings and smart hosts.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::route::SmartHost;
 use crate::shared_limits;
 use crate::smart_host;
 use crate::target::qualified_name;
-use crate::validate::{bounded, parse_domain, parse_secret_name};
+use crate::validate::{check_bounds, parse_domain, parse_secret_name};
 
 /// Maximum entries in `mtaStsExceptions`, so that even the longest names fit in an applied pool's
 /// document.
@@ -34,7 +34,7 @@ pub fn delivery_pool(
         if !several.is_empty() {
             let text =
                 "both smartHost and smartHosts are written; keep smartHosts, with all hosts in it";
-            check.fault("spec.egress.smartHost", text);
+            check.add_error("spec.egress.smartHost", text);
         }
         smart_hosts.extend(smart_host::parse(
             &mut check,
@@ -44,7 +44,7 @@ pub fn delivery_pool(
         ));
     }
     let hostname = parse_hostname(spec.egress.hostname.as_deref().unwrap_or_default());
-    check.value("spec.egress.hostname", hostname);
+    check.ok_or_record("spec.egress.hostname", hostname);
     let (limits, timeouts) = (&spec.limits, &spec.timeouts);
     for (field, value, min, max) in [
         ("spec.limits.connections", limits.connections, 1, 10_000),
@@ -80,12 +80,13 @@ pub fn delivery_pool(
         ),
         ("spec.drainSeconds", spec.drain_seconds, 10, 1800),
     ] {
-        check.value(field, bounded(value, min, max));
+        check.ok_or_record(field, check_bounds(value, min, max));
     }
     shared_limits::validate(&mut check, "spec.poolLimits", &spec.pool_limits);
     let ca = egress.ca_secret_name.as_deref();
-    let ca = ca.and_then(|name| check.value("spec.egress.caSecretName", parse_secret_name(name)));
-    let exceptions = check.each(
+    let ca =
+        ca.and_then(|name| check.ok_or_record("spec.egress.caSecretName", parse_secret_name(name)));
+    let exceptions = check.parse_each(
         "spec.mtaStsExceptions",
         MTA_STS_EXCEPTIONS_MAX,
         &spec.mta_sts_exceptions,

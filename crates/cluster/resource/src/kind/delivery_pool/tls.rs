@@ -25,7 +25,8 @@ pub enum Dane {
     TrustResolver,
 }
 
-/// Defaults are not serialized, because older nodes reject a file with an unknown field.
+/// Returns true if `value` is the default. Such fields are not serialized, because older nodes
+/// reject a file with an unknown field.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -8,9 +8,9 @@ use crate::seal::Sealed;
 /// Metadata of a DKIM key distributed to nodes.
 #[derive(Clone, Debug)]
 pub struct DkimKeyInfo<'a> {
-    /// Lower-case A-label.
+    /// The signing domain, as lower-case A-labels.
     pub domain: &'a str,
-    /// The record is at `<selector>._domainkey.<domain>`.
+    /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
     pub selector: &'a str,
     /// The signature algorithm.
     pub algorithm: DkimAlgorithm,
@@ -25,8 +25,8 @@ pub struct DkimKeyInfo<'a> {
 /// it matches no real domain.
 const PLACEHOLDER_DOMAIN: &str = "smart-hosts.invalid";
 
-/// Builds a DKIM key's document. Only delivery nodes receive it and can unseal it.
-pub fn dkim_key(of: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
+/// Builds a DKIM key's config document. Only delivery nodes receive it and can decrypt it.
+pub fn dkim_key(resource_id: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
     let (domain, domain_with_smart_hosts) = if key.has_smart_hosts {
         (PLACEHOLDER_DOMAIN, key.domain)
     } else {
@@ -45,6 +45,10 @@ pub fn dkim_key(of: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Do
         nonce: sealed.nonce,
         sealed: sealed.sealed,
     };
-    let name = DocumentKey::new(DocumentKind::DkimKey, of.namespace, of.name);
-    Document::encode(name, of.generation, Audience::Delivery, &body)
+    let name = DocumentKey::new(
+        DocumentKind::DkimKey,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    Document::encode(name, resource_id.generation, Audience::Delivery, &body)
 }

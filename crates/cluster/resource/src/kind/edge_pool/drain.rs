@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Longest `acceptSeconds`: the cluster autoscaler by default gives a pod ten minutes to end.
+/// Maximum `acceptSeconds`. By default, the cluster autoscaler gives a pod ten minutes to
+/// terminate.
 pub(super) const ACCEPT_SECONDS_MAX: u32 = 600;
 
 /// Shutdown behaviour before `drainSeconds` starts.

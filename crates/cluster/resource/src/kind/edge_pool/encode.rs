@@ -1,4 +1,4 @@
-//! An EdgePool: settings of its nodes.
+//! Validates an EdgePool and converts it to the settings of its nodes.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ use crate::filters;
 use crate::hostname::parse_hostname;
 use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol};
 use crate::validate::{
-    bounded, parse_address, parse_bounded_quantity, parse_domain, parse_private_network,
+    check_bounds, parse_address, parse_bounded_quantity, parse_domain, parse_private_network,
     parse_proxy_network,
 };
 
-/// Minimum configurable message size. RFC 5321 section 4.5.3.1.7 requires 64 KiB.
+/// Minimum configurable message size in bytes. RFC 5321 section 4.5.3.1.7 requires 64 KiB.
 const MESSAGE_SIZE_MIN: u64 = 64 << 10;
-/// Maximum configurable message size. The queue takes 256 chunks of 1 MiB per message, and an edge
-/// must be able to send many of them partly filled.
+/// Maximum configurable message size in bytes. The queue takes 256 chunks of 1 MiB per message, and
+/// an edge must be able to send many of those chunks partly filled.
 const MESSAGE_SIZE_MAX: u64 = 128 << 20;
 /// Maximum trusted proxy networks: ample for one pool, and few enough to scan at each connection.
 const PROXY_NETWORKS_MAX: usize = 64;
-/// Maximum greeting delay in seconds. Clients wait five minutes (RFC 5321 section 4.5.3.2.1), but
-/// people do not.
-const GREETING_PAUSE_MAX: u32 = 60;
+/// Maximum greeting delay in seconds. SMTP clients must wait five minutes (RFC 5321 section
+/// 4.5.3.2.1), but a person who is sending mail will not.
+const GREETING_PAUSE_SECONDS_MAX: u32 = 60;
 
 /// Maximum cleartext login networks per listener.
-const CLEAR_NETWORKS_MAX: usize = 16;
+const CLEARTEXT_LOGIN_NETWORKS_MAX: usize = 16;
 
 /// Validates an EdgePool and returns its node settings.
 ///
@@ -34,50 +34,53 @@ const CLEAR_NETWORKS_MAX: usize = 16;
 pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
     let mut check = Validator::default();
     let limits = &spec.limits;
-    check.value(
+    check.ok_or_record(
         "spec.limits.connections",
-        bounded(limits.connections, 1, 100_000),
+        check_bounds(limits.connections, 1, 100_000),
     );
-    check.value(
+    check.ok_or_record(
         "spec.limits.connectionsPerSource",
-        bounded(limits.connections_per_source, 1, 100_000),
+        check_bounds(limits.connections_per_source, 1, 100_000),
     );
-    check.value(
+    check.ok_or_record(
         "spec.limits.recipients",
-        bounded(limits.recipients, 100, 10_000),
+        check_bounds(limits.recipients, 100, 10_000),
     );
-    check.value("spec.drainSeconds", bounded(spec.drain_seconds, 5, 3600));
-    let accept = bounded(spec.accept_seconds(), 0, ACCEPT_SECONDS_MAX);
-    check.value("spec.drain.acceptSeconds", accept);
+    check.ok_or_record(
+        "spec.drainSeconds",
+        check_bounds(spec.drain_seconds, 5, 3600),
+    );
+    let accept = check_bounds(spec.accept_seconds(), 0, ACCEPT_SECONDS_MAX);
+    check.ok_or_record("spec.drain.acceptSeconds", accept);
     let size = parse_bounded_quantity(&limits.message_size, MESSAGE_SIZE_MIN, MESSAGE_SIZE_MAX);
-    let size = check.value("spec.limits.messageSize", size);
-    let pause = bounded(spec.greeting_pause_seconds, 0, GREETING_PAUSE_MAX);
-    let pause = check.value("spec.greetingPauseSeconds", pause);
+    let size = check.ok_or_record("spec.limits.messageSize", size);
+    let pause = check_bounds(spec.greeting_pause_seconds, 0, GREETING_PAUSE_SECONDS_MAX);
+    let pause = check.ok_or_record("spec.greetingPauseSeconds", pause);
     let postmaster = spec.postmaster.as_deref().map(parse_address).transpose();
-    let postmaster = check.value("spec.postmaster", postmaster);
+    let postmaster = check.ok_or_record("spec.postmaster", postmaster);
     let trusted = spec.proxy_protocol.as_ref();
     let trusted = trusted.map_or(&[][..], |protocol| &protocol.trusted_networks);
     let field = "spec.proxyProtocol.trustedNetworks";
-    let proxies = check.each(field, PROXY_NETWORKS_MAX, trusted, |text| {
+    let proxies = check.parse_each(field, PROXY_NETWORKS_MAX, trusted, |text| {
         parse_proxy_network(text)
     });
     if spec.client_address == Some(ClientAddress::ProxyProtocol) && trusted.is_empty() {
         let text = "`ProxyProtocol` needs the networks of the proxies; write proxyProtocol.trustedNetworks";
-        check.fault("spec.clientAddress", text);
+        check.add_error("spec.clientAddress", text);
     }
     let hostname = parse_hostname(spec.hostname.as_deref().unwrap_or_default());
-    check.value("spec.hostname", hostname);
+    check.ok_or_record("spec.hostname", hostname);
     let issuers: Vec<_> = spec.listeners.iter().filter_map(Listener::issuer).collect();
     if issuers.iter().any(|issuer| *issuer != issuers[0]) {
         let text = "listeners share one certificate but differ in tls.issuerRef; name one issuer, or make another EdgePool";
-        check.fault("spec.listeners", text);
+        check.add_error("spec.listeners", text);
     }
     let numbered = spec.listeners.iter().enumerate();
     let listeners: Vec<ListenerSettings> = numbered
         .map(|(n, one)| listener(&mut check, &format!("spec.listeners[{n}]"), one))
         .collect();
     let id = spec.authentication_id.as_deref().map(parse_domain);
-    let id = check.value("spec.authenticationId", id.transpose());
+    let id = check.ok_or_record("spec.authenticationId", id.transpose());
     let milters = filters::milters(&mut check, &spec.milters);
     let block_lists = filters::block_lists(&mut check, &spec.block_lists);
     let settings = (|| {
@@ -85,7 +88,7 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
             postmaster: postmaster?,
             greeting_pause: Duration::from_secs(pause?.into()),
             disabled_extensions: spec.disabled_extensions.clone(),
-            client_address: spec.stated_client_address(),
+            client_address: spec.effective_client_address(),
             proxies: proxies.into_iter().collect(),
             listeners,
             authentication_id: id?.map(Into::into),
@@ -100,14 +103,14 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
 fn listener(check: &mut Validator, field: &str, spec: &Listener) -> ListenerSettings {
     let networks = &spec.clear_text_login_networks;
     let field = format!("{field}.clearTextLoginNetworks");
-    let clear_networks = check.each(&field, CLEAR_NETWORKS_MAX, networks, |text| {
+    let clear_networks = check.parse_each(&field, CLEARTEXT_LOGIN_NETWORKS_MAX, networks, |text| {
         parse_private_network(text)
     });
     let auth = spec.auth();
     if auth == AuthUse::Off && !networks.is_empty() {
         let text =
             "nobody logs in on this listener; write `auth: Optional`, or take the networks out";
-        check.fault(field, text);
+        check.add_error(field, text);
     }
     ListenerSettings {
         name: spec.name.as_str().into(),

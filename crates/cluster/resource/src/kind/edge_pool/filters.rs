@@ -8,16 +8,16 @@ use crate::kind::rules;
 /// Maximum milters per pool. Sites run two or three (spam, viruses, signatures), and each adds
 /// latency.
 pub(crate) const MILTERS_MAX: usize = 8;
-/// Longest timeout of a milter, seconds: half of what a client waits for the reply to a message
-/// (RFC 5321 section 4.5.3.2.6).
+/// Maximum configurable milter timeout in seconds: half of the time that a client waits for the
+/// reply to a message (RFC 5321 section 4.5.3.2.6).
 pub(crate) const MILTER_SECONDS_MAX: u32 = 300;
 /// Maximum block lists per pool. Each costs a DNS query per new client, and few sites use more than
 /// five.
 pub(crate) const BLOCK_LISTS_MAX: usize = 16;
 /// Maximum configured answers per block list. Large lists have about ten.
 pub(crate) const ANSWERS_MAX: usize = 64;
-/// Maximum length of a block list's zone, leaving room for the 32 labels of an IPv6 address
-/// (RFC 5782 section 2.4).
+/// Maximum length in bytes of a block list's zone, leaving room for the 32 labels of an IPv6
+/// address (RFC 5782 section 2.4).
 pub(crate) const ZONE_OCTETS_MAX: usize = crate::validate::DOMAIN_BYTES_MAX - 64;
 
 /// A mail filter that speaks the milter protocol.
@@ -112,7 +112,7 @@ pub enum BlockListAction {
     Mark,
 }
 
-/// Scanners take a few seconds for a large message.
+/// Returns the default milter timeout in seconds. Scanners take a few seconds for a large message.
 fn milter_seconds() -> u32 {
     30
 }

@@ -153,7 +153,7 @@ impl EdgePoolSpec {
 
     /// Returns the effective client address source, if configured. `externalTrafficPolicy: Cluster`
     /// rewrites source addresses, so it turns `Connection` or an absent value into `Unknown`.
-    pub fn stated_client_address(&self) -> Option<ClientAddress> {
+    pub fn effective_client_address(&self) -> Option<ClientAddress> {
         match self.client_address {
             None | Some(ClientAddress::Connection) if !self.source_address_is_reliable() => {
                 Some(ClientAddress::Unknown)
@@ -162,13 +162,15 @@ impl EdgePoolSpec {
         }
     }
 
-    /// `drain.acceptSeconds`, or the default for the type of the Service.
+    /// Returns how many seconds a terminating pod keeps accepting connections:
+    /// `drain.acceptSeconds`, or the default for the Service type.
     pub fn accept_seconds(&self) -> u32 {
         let default = match self.service.type_ {
-            // Only kube-proxy has to notice.
+            // A short delay is enough, because only kube-proxy has to notice that the pod is
+            // terminating.
             ServiceType::ClusterIP => 5,
-            // External balancers need several failed health checks, and those of clouds check less
-            // often.
+            // External load balancers remove a pod only after several failed health checks, and
+            // cloud load balancers check less often.
             ServiceType::NodePort => 30,
             ServiceType::LoadBalancer => 60,
         };
@@ -277,15 +279,16 @@ pub struct Listener {
     pub clear_text_login_networks: Vec<String>,
 }
 
-/// Ports below this one are kept by the system for privileged processes.
-const PRIVILEGED_BELOW: u16 = 1024;
+/// The lowest port that an unprivileged process may bind.
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Offset added to a privileged port to get the container port: 25 becomes 2525.
 const PRIVILEGED_PORT_OFFSET: u16 = 2500;
 
 impl Listener {
-    /// Port of the pod.
+    /// Returns the port that the pod listens on: `containerPort` if set, otherwise `port`, plus
+    /// 2500 if that is a privileged port.
     pub fn container_port(&self) -> u16 {
-        let usual = if self.port < PRIVILEGED_BELOW {
+        let usual = if self.port < FIRST_UNPRIVILEGED_PORT {
             self.port + PRIVILEGED_PORT_OFFSET
         } else {
             self.port

@@ -1,11 +1,11 @@
-//! An EventSink's document.
+//! Validates an EventSink (a webhook) and encodes it as a config document.
 
 use events::Kind;
 
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, SinkBody};
 use crate::encode::{FieldError, ResourceId, Validator};
 use crate::kind::EventSinkSpec;
-use crate::validate::{bounded, parse_host, parse_label, parse_secret_name};
+use crate::validate::{check_bounds, parse_host, parse_label, parse_secret_name};
 
 /// Maximum EventSinks per namespace. Each reads every shard's events, at a cost that all tenants
 /// share.
@@ -14,9 +14,11 @@ const SINKS_MAX: usize = 16;
 const URL_BYTES_MAX: usize = 2048;
 /// Maximum classes per EventSink. Every event is compared with each.
 const CLASSES_MAX: usize = 32;
-/// Maximum events per batch, about the 1 MB that web servers accept by default.
+/// Maximum events per webhook batch. Such a batch is about 1 MB, the request size that web servers
+/// accept by default.
 const BATCH_EVENTS_MAX: u32 = 1000;
-/// Seconds that a batch may wait. Waiting longer saves few requests.
+/// Maximum configurable time in seconds that a webhook batch waits to fill. Waiting longer saves
+/// few requests.
 const BATCH_SECONDS_MAX: u32 = 60;
 
 /// Validates an EventSink and builds its document. `cluster_namespace` is the RelayCluster's
@@ -25,51 +27,55 @@ const BATCH_SECONDS_MAX: u32 = 60;
 /// # Errors
 /// Returns all validation errors.
 pub fn event_sink(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     spec: &EventSinkSpec,
     cluster_namespace: &str,
     existing_count: usize,
 ) -> Result<Document, Vec<FieldError>> {
     let mut check = Validator::default();
     if existing_count >= SINKS_MAX {
-        check.fault(
+        check.add_error(
             "metadata.namespace",
             format!("a namespace may have {SINKS_MAX} EventSinks; delete another one"),
         );
     }
-    if spec.all_tenants && of.namespace != cluster_namespace {
+    if spec.all_tenants && resource_id.namespace != cluster_namespace {
         let text = format!(
             "only a sink in the RelayCluster's namespace, {cluster_namespace}, may see other tenants' mail; remove this field"
         );
-        check.fault("spec.allTenants", text);
+        check.add_error("spec.allTenants", text);
     }
-    let url = check.value("spec.url", parse_url(spec.url.trim()));
-    check.value("spec.secretName", parse_secret_name(&spec.secret_name));
-    check.value(
+    let url = check.ok_or_record("spec.url", parse_url(spec.url.trim()));
+    check.ok_or_record("spec.secretName", parse_secret_name(&spec.secret_name));
+    check.ok_or_record(
         "spec.batch.events",
-        bounded(spec.batch.events, 1, BATCH_EVENTS_MAX),
+        check_bounds(spec.batch.events, 1, BATCH_EVENTS_MAX),
     );
-    check.value(
+    check.ok_or_record(
         "spec.batch.seconds",
-        bounded(spec.batch.seconds, 0, BATCH_SECONDS_MAX),
+        check_bounds(spec.batch.seconds, 0, BATCH_SECONDS_MAX),
     );
     let body = SinkBody {
         url: url.unwrap_or_default(),
         all_tenants: spec.all_tenants,
-        kinds: check.each("spec.events", Kind::ALL.len(), &spec.events, |text| {
+        kinds: check.parse_each("spec.events", Kind::ALL.len(), &spec.events, |text| {
             text.parse::<Kind>().map(|kind| kind as u32)
         }),
-        classes: check.each("spec.classes", CLASSES_MAX, &spec.classes, |text| {
+        classes: check.parse_each("spec.classes", CLASSES_MAX, &spec.classes, |text| {
             parse_label(text)
         }),
         batch_events: spec.batch.events,
         batch_seconds: spec.batch.seconds,
         suspended: spec.suspended,
     };
-    let key = DocumentKey::new(DocumentKind::EventSink, of.namespace, of.name);
-    check.document(Some(Document::encode(
+    let key = DocumentKey::new(
+        DocumentKind::EventSink,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    check.finish_document(Some(Document::encode(
         key,
-        of.generation,
+        resource_id.generation,
         Audience::All,
         &body,
     )))

@@ -1,15 +1,15 @@
-//! A QueuePool: checked only, because queue nodes take their settings from flags.
+//! Validates a QueuePool. Nothing is encoded, because queue nodes take their settings from flags.
 
 use crate::encode::{FieldError, Validator};
 use crate::kind::QueuePoolSpec;
-use crate::validate::{bounded, parse_bounded_quantity};
+use crate::validate::{check_bounds, parse_bounded_quantity};
 
-/// Minimum volume size of a queue node. A smaller one could not hold the log retained for an
-/// unavailable node.
-const VOLUME_MIN: u64 = 2 << 30;
+/// Minimum volume size of a queue node in bytes. A smaller volume could not hold the log that is
+/// retained for an unavailable node.
+const VOLUME_BYTES_MIN: u64 = 2 << 30;
 
-/// Validates a QueuePool. Queue nodes take their settings from flags, but Kubernetes reads the same
-/// file.
+/// Validates a QueuePool. Queue nodes take their settings from flags, but the resource is still
+/// checked because the same file may be applied to Kubernetes.
 ///
 /// # Errors
 /// Returns all validation errors.
@@ -17,21 +17,21 @@ pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
     let mut check = Validator::default();
     match spec.replication_factor {
         1 | 3 | 5 => {
-            let enough = bounded(spec.replicas, spec.replication_factor, 64);
-            check.value("spec.replicas", enough);
+            let enough = check_bounds(spec.replicas, spec.replication_factor, 64);
+            check.ok_or_record("spec.replicas", enough);
         }
-        other => check.fault(
+        other => check.add_error(
             "spec.replicationFactor",
             format!("{other} copies; write 1, 3 or 5"),
         ),
     }
     if spec.shards.count_ones() != 1 || !(1..=256).contains(&spec.shards) {
-        check.fault(
+        check.add_error(
             "spec.shards",
             format!("{} is no power of two up to 256", spec.shards),
         );
     }
-    let size = parse_bounded_quantity(&spec.storage.size, VOLUME_MIN, u64::MAX);
-    check.value("spec.storage.size", size);
+    let size = parse_bounded_quantity(&spec.storage.size, VOLUME_BYTES_MIN, u64::MAX);
+    check.ok_or_record("spec.storage.size", size);
     check.finish(Some(()))
 }

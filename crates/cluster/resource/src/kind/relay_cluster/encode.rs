@@ -12,7 +12,7 @@ use crate::hostname::parse_hostname;
 use crate::kind::{LogAddresses, RelayClusterSpec};
 use crate::pacing::Pacing;
 use crate::target::{Target, TlsPolicy, parse_next_hop, target_body};
-use crate::validate::{NetworkError, bounded, parse_address, parse_network, parse_resolver};
+use crate::validate::{NetworkError, check_bounds, parse_address, parse_network, parse_resolver};
 
 /// Maximum entries in each network list of a RelayCluster.
 const CLUSTER_NETWORKS_MAX: usize = 64;
@@ -23,12 +23,13 @@ const RESOLVERS_MAX: usize = 8;
 /// Maximum days of history: enough to compare a month with the year before.
 const EVENT_DAYS_MAX: u32 = 400;
 /// Maximum percentage of a volume for history, leaving at least half for mail.
-const EVENT_SHARE_MAX: u32 = 50;
+const HISTORY_VOLUME_PERCENT_MAX: u32 = 50;
 /// Maximum days of an automatic suppression. Addresses change owners within ten years.
 const SUPPRESSION_DAYS_MAX: u32 = 3650;
-/// Kubernetes issues no token for less than ten minutes.
+/// Lower bound for `maxTokenLifetimeSeconds`. Kubernetes issues no token that is valid for less
+/// than ten minutes.
 const TOKEN_LIFETIME_SECONDS_MIN: u32 = 600;
-/// Ten years, which is effectively no limit.
+/// Upper bound for `maxTokenLifetimeSeconds`: ten years, which is effectively no limit.
 const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 
 /// Validates a RelayCluster and builds its document.
@@ -36,40 +37,40 @@ const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 /// # Errors
 /// Returns all validation errors.
 pub fn relay_cluster(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     spec: &RelayClusterSpec,
 ) -> Result<Document, Vec<FieldError>> {
     let mut check = Validator::default();
-    check.each(
+    check.parse_each(
         "spec.access.networks",
         CLUSTER_NETWORKS_MAX,
         &spec.access.networks,
         |text| parse_network(text),
     );
-    let resolvers = check.each(
+    let resolvers = check.parse_each(
         "spec.dns.resolvers",
         RESOLVERS_MAX,
         &spec.dns.resolvers,
         |text| parse_resolver(text),
     );
     let retry = &spec.retry;
-    check.value(
+    check.ok_or_record(
         "spec.retry.firstSeconds",
-        bounded(retry.first_seconds, 30, 3600),
+        check_bounds(retry.first_seconds, 30, 3600),
     );
-    check.value(
+    check.ok_or_record(
         "spec.retry.maxSeconds",
-        bounded(retry.max_seconds, retry.first_seconds, 86_400),
+        check_bounds(retry.max_seconds, retry.first_seconds, 86_400),
     );
-    check.value(
+    check.ok_or_record(
         "spec.retry.giveUpAfterHours",
-        bounded(retry.give_up_after_hours, 1, 720),
+        check_bounds(retry.give_up_after_hours, 1, 720),
     );
-    let notice = bounded(retry.delay_notice_after_hours, 0, retry.give_up_after_hours);
-    check.value("spec.retry.delayNoticeAfterHours", notice);
+    let notice = check_bounds(retry.delay_notice_after_hours, 0, retry.give_up_after_hours);
+    check.ok_or_record("spec.retry.delayNoticeAfterHours", notice);
     let hostname = parse_hostname(spec.hostname.as_deref().unwrap_or_default());
-    let hostname = check.value("spec.hostname", hostname).flatten();
-    let only_to = check.each(
+    let hostname = check.ok_or_record("spec.hostname", hostname).flatten();
+    let only_to = check.parse_each(
         "spec.delivery.onlyTo",
         ONLY_TO_MAX,
         &spec.delivery.only_to,
@@ -78,17 +79,17 @@ pub fn relay_cluster(
     let redirect_to = spec.delivery.redirect_to.as_deref();
     let redirect_to = redirect_to.map(parse_address).transpose();
     let redirect_to = check
-        .value("spec.delivery.redirectTo", redirect_to)
+        .ok_or_record("spec.delivery.redirectTo", redirect_to)
         .flatten();
     let catch = spec.delivery.catch.as_ref().and_then(|catch| {
         if spec.delivery.redirect_to.is_some() {
             let text = "cannot be combined with redirectTo; remove one of them";
-            check.value("spec.delivery.catch", Err::<(), _>(text.to_owned()));
+            check.ok_or_record("spec.delivery.catch", Err::<(), _>(text.to_owned()));
         }
-        let port = bounded(u32::from(catch.port), 1, 65_535);
-        check.value("spec.delivery.catch.port", port);
+        let port = check_bounds(u32::from(catch.port), 1, 65_535);
+        check.ok_or_record("spec.delivery.catch.port", port);
         Some(target_body(&Target {
-            host: check.value("spec.delivery.catch.host", parse_next_hop(&catch.host))?,
+            host: check.ok_or_record("spec.delivery.catch.host", parse_next_hop(&catch.host))?,
             port: catch.port,
             tls: TlsPolicy::Off,
             lmtp: false,
@@ -97,19 +98,22 @@ pub fn relay_cluster(
     });
     let mut only_to: Vec<String> = only_to.iter().map(ToString::to_string).collect();
     if catch.is_some() && only_to.is_empty() {
-        only_to.push(ClusterBody::NOBODY.into());
+        only_to.push(ClusterBody::CATCH_PLACEHOLDER_ADDRESS.into());
     }
     let (events, suppression) = (spec.events, spec.suppression);
-    check.value("spec.events.days", bounded(events.days, 0, EVENT_DAYS_MAX));
-    check.value(
+    check.ok_or_record(
+        "spec.events.days",
+        check_bounds(events.days, 0, EVENT_DAYS_MAX),
+    );
+    check.ok_or_record(
         "spec.events.maxShare",
-        bounded(events.max_share_percent, 1, EVENT_SHARE_MAX),
+        check_bounds(events.max_share_percent, 1, HISTORY_VOLUME_PERCENT_MAX),
     );
-    check.value(
+    check.ok_or_record(
         "spec.suppression.days",
-        bounded(suppression.days, 1, SUPPRESSION_DAYS_MAX),
+        check_bounds(suppression.days, 1, SUPPRESSION_DAYS_MAX),
     );
-    let sink_networks = check.each(
+    let sink_networks = check.parse_each(
         "spec.access.sinkNetworks",
         CLUSTER_NETWORKS_MAX,
         &spec.access.sink_networks,
@@ -123,7 +127,7 @@ pub fn relay_cluster(
     );
     let next_hop_networks = spec.access.next_hop_networks.as_ref().map(|texts| {
         let field = "spec.access.nextHopNetworks";
-        let networks = check.each(field, CLUSTER_NETWORKS_MAX, texts, |text| {
+        let networks = check.parse_each(field, CLUSTER_NETWORKS_MAX, texts, |text| {
             parse_network(text)
         });
         NetworksBody {
@@ -132,12 +136,12 @@ pub fn relay_cluster(
     });
     let max_token_lifetime_seconds = spec.access.max_token_lifetime_seconds;
     if let Some(seconds) = max_token_lifetime_seconds {
-        let seconds = bounded(
+        let seconds = check_bounds(
             seconds,
             TOKEN_LIFETIME_SECONDS_MIN,
             TOKEN_LIFETIME_SECONDS_MAX,
         );
-        check.value("spec.access.maxTokenLifetimeSeconds", seconds);
+        check.ok_or_record("spec.access.maxTokenLifetimeSeconds", seconds);
     }
     let pacing = (!is_default(&spec.pacing))
         .then(|| pacing_body(&mut check, &spec.pacing, &Pacing::default()));
@@ -172,10 +176,14 @@ pub fn relay_cluster(
         next_hop_networks,
         max_token_lifetime_seconds,
     };
-    let key = DocumentKey::new(DocumentKind::RelayCluster, of.namespace, of.name);
-    check.document(Some(Document::encode(
+    let key = DocumentKey::new(
+        DocumentKind::RelayCluster,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    check.finish_document(Some(Document::encode(
         key,
-        of.generation,
+        resource_id.generation,
         Audience::All,
         &body,
     )))

@@ -48,8 +48,8 @@ impl Default for SuppressionSettings {
     }
 }
 
-/// Defaults are left out of documents, so that those of clusters without these fields do not
-/// change.
+/// Returns true if `settings` equals the default. Defaults are omitted from config documents, so
+/// that the documents of clusters that do not set these fields stay unchanged.
 pub(super) fn is_default<T: Default + PartialEq>(settings: &T) -> bool {
     *settings == T::default()
 }

@@ -182,8 +182,8 @@ pub enum LogAddresses {
 }
 
 impl From<LogAddresses> for message::AddressDetail {
-    fn from(said: LogAddresses) -> message::AddressDetail {
-        match said {
+    fn from(setting: LogAddresses) -> message::AddressDetail {
+        match setting {
             LogAddresses::Full => message::AddressDetail::Full,
             LogAddresses::Domain => message::AddressDetail::Domain,
             LogAddresses::None => message::AddressDetail::None,

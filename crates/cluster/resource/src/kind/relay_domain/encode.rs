@@ -13,7 +13,7 @@ use crate::recipients;
 use crate::smart_host::{self, LoginError};
 use crate::target::{Host, Target, TlsPolicy, parse_ca, parse_next_hop, target_body};
 use crate::validate::{
-    HostError, InvalidLabel, OutOfBounds, bounded, parse_domain, parse_label, parse_network,
+    HostError, InvalidLabel, OutOfBounds, check_bounds, parse_domain, parse_label, parse_network,
 };
 use crate::wildcard::{EVERY_DOMAIN, parse_declared};
 
@@ -23,9 +23,9 @@ const TARGETS_MAX: usize = 16;
 const SMTP_PORT: u16 = 25;
 /// Maximum networks per RelayDomain.
 const DOMAIN_NETWORKS_MAX: usize = 32;
-/// Maximum listed recipients per domain. At four bytes each, they leave room for the rest of the
-/// document ([`crate::document::BODY_BYTES_MAX`]).
-const LISTED_MAX: usize = 5_000;
+/// Maximum entries in a domain's recipient list. At four bytes per hashed entry, they leave room
+/// for the rest of the config document ([`crate::finish_document::BODY_BYTES_MAX`]).
+const LISTED_RECIPIENTS_MAX: usize = 5_000;
 /// Maximum imported DKIM keys per domain.
 const IMPORTED_KEYS_MAX: usize = 4;
 /// Maximum entries in `signHeaders`. Each one lengthens every signature of the domain.
@@ -34,7 +34,7 @@ const SIGN_HEADERS_MAX: usize = 32;
 /// colon.
 const HEADER_NAME_BYTES_MAX: usize = 76;
 /// Header fields that mail servers add or remove in transit, which would break a signature.
-const CHANGED_IN_TRANSIT: [&str; 11] = [
+const FIELDS_CHANGED_IN_TRANSIT: [&str; 11] = [
     "Return-Path",
     "Received",
     "Received-SPF",
@@ -54,35 +54,35 @@ const CHANGED_IN_TRANSIT: [&str; 11] = [
 /// # Errors
 /// Returns all validation errors.
 pub fn relay_domain(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     spec: &RelayDomainSpec,
     source: ResourceSource,
 ) -> Result<Document, Vec<FieldError>> {
     let mut check = Validator::default();
-    let domain = check.value("spec.domain", parse_declared(&spec.domain));
-    let every = spec.domain == EVERY_DOMAIN;
+    let domain = check.ok_or_record("spec.domain", parse_declared(&spec.domain));
+    let is_every_domain = spec.domain == EVERY_DOMAIN;
     check_wildcard(&mut check, spec);
     if spec.inbound.is_none() && spec.outbound.is_none() {
-        check.fault("spec", "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, `outbound` to accept mail from it");
+        check.add_error("spec", "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, `outbound` to accept mail from it");
     }
     let inbound = spec.inbound.as_ref().map(|inbound| {
         if inbound.recipients.mode == RecipientsMode::CallForward && inbound.targets.is_empty() {
             let text = "only targets are asked, and there are none: name the mail servers of the domain in `targets`";
-            check.fault("spec.inbound.recipients.mode", text);
+            check.add_error("spec.inbound.recipients.mode", text);
         }
         let mut targets = Vec::new();
-        for (n, one) in check.numbered("spec.inbound.targets", TARGETS_MAX, &inbound.targets) {
+        for (n, one) in check.enumerate_bounded("spec.inbound.targets", TARGETS_MAX, &inbound.targets) {
             let field = format!("spec.inbound.targets[{n}]");
-            if let Some(target) = check.value(&field, parse_target(one, of.namespace, source)) {
+            if let Some(target) = check.ok_or_record(&field, parse_target(one, resource_id.namespace, source)) {
                 let secret = one.ca_secret_name.as_deref();
-                let ca = parse_ca(&mut check, &field, of.namespace, secret, target.tls);
+                let ca = parse_ca(&mut check, &field, resource_id.namespace, secret, target.tls);
                 targets.push(Target { ca, ..target });
             }
         }
         InboundBody {
             class: DEFAULT_CLASS.into(),
             targets: targets.iter().map(target_body).collect(),
-            recipients: known_recipients(
+            recipients: encode_recipients(
                 &mut check,
                 &inbound.recipients,
                 domain.as_deref().unwrap_or_default(),
@@ -91,35 +91,37 @@ pub fn relay_domain(
         }
     });
     let outbound = spec.outbound.as_ref().map(|outbound| {
-        check.value("spec.outbound.class", parse_label(&outbound.class));
+        check.ok_or_record("spec.outbound.class", parse_label(&outbound.class));
         let networks = &outbound.networks;
-        let networks = check.each(
+        let networks = check.parse_each(
             "spec.outbound.networks",
             DOMAIN_NETWORKS_MAX,
             networks,
             |text| parse_network(text),
         );
         check_dkim(&mut check, outbound);
-        sign_headers(&mut check, &outbound.dkim.sign_headers);
+        check_sign_headers(&mut check, &outbound.dkim.sign_headers);
         let field = "spec.outbound.smartHosts";
         let hosts = &outbound.smart_hosts;
         for (n, host) in hosts.iter().enumerate() {
             if host.auth.iter().any(SmartHostAuth::uses_workload_identity) {
                 let text = LoginError::WorkloadIdentity.to_string();
-                check.fault(format!("{field}[{n}].auth.oauth.credential"), text);
+                check.add_error(format!("{field}[{n}].auth.oauth.credential"), text);
             }
         }
-        let hosts = smart_host::parse_all(&mut check, field, of.namespace, hosts);
+        let hosts = smart_host::parse_all(&mut check, field, resource_id.namespace, hosts);
         let signing = SigningBody {
-            // No key can sign for `*`.
-            sign: outbound.dkim.mode != DkimMode::Off && !every,
+            // Signing is off for the `*` wildcard, because no DKIM key is valid for every domain.
+            sign: outbound.dkim.mode != DkimMode::Off && !is_every_domain,
             defer_unsigned: outbound.dkim.on_missing_key == OnMissingKey::Defer,
         };
         let has_smart_hosts = !hosts.is_empty();
-        let return_path = outbound
-            .return_path
-            .as_ref()
-            .and_then(|path| check.value(crate::return_path::FIELD, parse_domain(&path.domain)));
+        let return_path = outbound.return_path.as_ref().and_then(|path| {
+            check.ok_or_record(
+                crate::return_path::RETURN_PATH_FIELD,
+                parse_domain(&path.domain),
+            )
+        });
         OutboundBody {
             class: outbound.class.clone(),
             networks: networks.iter().map(ToString::to_string).collect(),
@@ -133,7 +135,7 @@ pub fn relay_domain(
         }
     });
     let document = domain.map(|domain| {
-        let tenant = of.namespace.into();
+        let tenant = resource_id.namespace.into();
         let body = DomainBody {
             domain,
             tenant,
@@ -142,22 +144,35 @@ pub fn relay_domain(
             retired: None,
             requirement: Requirement::for_domain(spec),
         };
-        let key = DocumentKey::new(DocumentKind::RelayDomain, of.namespace, of.name);
-        Document::encode(key, of.generation, Audience::All, &body)
+        let key = DocumentKey::new(
+            DocumentKind::RelayDomain,
+            resource_id.namespace,
+            resource_id.name,
+        );
+        Document::encode(key, resource_id.generation, Audience::All, &body)
     });
-    check.document(document)
+    check.finish_document(document)
 }
 
 /// Builds a placeholder document for an unusable RelayDomain. It relays nothing but keeps wildcards
 /// from covering the domain. Returns `None` if the domain name is invalid.
-pub fn placeholder_domain(of: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<Document> {
+pub fn placeholder_domain(resource_id: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<Document> {
     let body = DomainBody {
         domain: parse_declared(&spec.domain).ok()?,
-        tenant: of.namespace.into(),
+        tenant: resource_id.namespace.into(),
         ..DomainBody::default()
     };
-    let key = DocumentKey::new(DocumentKind::RelayDomain, of.namespace, of.name);
-    Some(Document::encode(key, of.generation, Audience::All, &body))
+    let key = DocumentKey::new(
+        DocumentKind::RelayDomain,
+        resource_id.namespace,
+        resource_id.name,
+    );
+    Some(Document::encode(
+        key,
+        resource_id.generation,
+        Audience::All,
+        &body,
+    ))
 }
 
 /// Encodes hourly limits, or returns `None` if none are set.
@@ -170,40 +185,44 @@ pub(crate) fn limits(spec: &HourlyLimits) -> Option<LimitsBody> {
 
 /// Rejects wildcard settings that would create an open relay, and imported keys for `*`.
 fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
-    let every = spec.domain == EVERY_DOMAIN;
+    let is_every_domain = spec.domain == EVERY_DOMAIN;
     if let Some(inbound) = &spec.inbound {
         let top = spec.domain.strip_prefix("*.");
         let top = top.is_some_and(|above| !above.trim_end_matches('.').contains('.'));
-        if every {
-            check.fault("spec.inbound", "`*` is for outbound only: who takes mail to every domain is an open relay; name your domains");
+        if is_every_domain {
+            check.add_error("spec.inbound", "`*` is for outbound only: who takes mail to every domain is an open relay; name your domains");
         } else if top && inbound.targets.is_empty() {
             let text = "mail to a whole top-level domain, sent on by MX, is an open relay; write targets, or name your domains";
-            check.fault("spec.inbound.targets", text);
+            check.add_error("spec.inbound.targets", text);
         }
     }
     let outbound = spec.outbound.as_ref();
-    if every && outbound.is_some_and(|outbound| outbound.dkim.mode == DkimMode::Imported) {
-        check.fault("spec.outbound.dkim.mode", "no key signs for every domain; give keys to RelayDomains of the domains that have them");
+    if is_every_domain && outbound.is_some_and(|outbound| outbound.dkim.mode == DkimMode::Imported)
+    {
+        check.add_error("spec.outbound.dkim.mode", "no key signs for every domain; give keys to RelayDomains of the domains that have them");
     }
 }
 
 /// Encodes the recipient settings. `None` accepts every address, as older nodes do.
-fn known_recipients(
+fn encode_recipients(
     check: &mut Validator,
     spec: &RecipientsSpec,
     declared: &str,
 ) -> Option<RecipientsBody> {
     const LIST: &str = "spec.inbound.recipients.list";
     if (spec.mode == RecipientsMode::List) == spec.list.is_empty() {
-        check.fault(LIST, "a list is written exactly with `mode: List`");
+        check.add_error(LIST, "a list is written exactly with `mode: List`");
     }
-    if spec.list.len() > LISTED_MAX {
-        let text = format!("{} entries; at most {LISTED_MAX}", spec.list.len());
-        check.fault(LIST, text);
+    if spec.list.len() > LISTED_RECIPIENTS_MAX {
+        let text = format!(
+            "{} entries; at most {LISTED_RECIPIENTS_MAX}",
+            spec.list.len()
+        );
+        check.add_error(LIST, text);
         return None;
     }
     let parse = |entry: &String| recipients::hash_list_entry(entry, declared);
-    let mut list = check.each(LIST, LISTED_MAX, &spec.list, parse);
+    let mut list = check.parse_each(LIST, LISTED_RECIPIENTS_MAX, &spec.list, parse);
     list.sort_unstable();
     list.dedup();
     match spec.mode {
@@ -216,12 +235,12 @@ fn known_recipients(
 fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
     let dkim = &outbound.dkim;
     if (dkim.mode == DkimMode::Imported) == dkim.keys.is_empty() {
-        check.fault(
+        check.add_error(
             "spec.outbound.dkim.keys",
             "keys are written exactly with `mode: Imported`",
         );
     }
-    check.each(
+    check.parse_each(
         "spec.outbound.dkim.keys",
         IMPORTED_KEYS_MAX,
         &dkim.keys,
@@ -230,26 +249,26 @@ fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
     let mut selectors: Vec<&str> = dkim.keys.iter().map(|key| key.selector.as_str()).collect();
     selectors.sort_unstable();
     if let Some(twice) = selectors.windows(2).find(|two| two[0] == two[1]) {
-        check.fault(
+        check.add_error(
             "spec.outbound.dkim.keys",
             format!("two keys have the selector {}", twice[0]),
         );
     }
     if dkim.algorithms.is_empty() {
-        check.fault(
+        check.add_error(
             "spec.outbound.dkim.algorithms",
             "empty; write RSA2048, Ed25519 or both, or `mode: Off`",
         );
     }
     if dkim.rotate_after_days != 0 {
-        check.value(
+        check.ok_or_record(
             "spec.outbound.dkim.rotateAfterDays",
-            bounded(dkim.rotate_after_days, 7, 3650),
+            check_bounds(dkim.rotate_after_days, 7, 3650),
         );
     }
-    check.value(
+    check.ok_or_record(
         "spec.outbound.dkim.retireAfterDays",
-        bounded(dkim.retire_after_days, 12, 365),
+        check_bounds(dkim.retire_after_days, 12, 365),
     );
     let prefix = &dkim.selector_prefix;
     let good = prefix.len() <= 10
@@ -258,19 +277,20 @@ fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
             .bytes()
             .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     if !good {
-        check.fault(
+        check.add_error(
             "spec.outbound.dkim.selectorPrefix",
             format!("`{prefix}`: write a lower-case letter and up to 9 letters and digits"),
         );
     }
 }
 
-fn sign_headers(check: &mut Validator, names: &[String]) {
+fn check_sign_headers(check: &mut Validator, names: &[String]) {
     const FIELD: &str = "spec.outbound.dkim.signHeaders";
-    // In a signature a colon would end the name, and a semicolon the list.
+    // Forbid colons and semicolons: in a DKIM signature's `h=` tag they would end the name and the
+    // list.
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b":;".contains(&byte);
     for (n, name) in check
-        .numbered(FIELD, SIGN_HEADERS_MAX, names)
+        .enumerate_bounded(FIELD, SIGN_HEADERS_MAX, names)
         .take(SIGN_HEADERS_MAX)
     {
         let text = if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len())
@@ -280,7 +300,7 @@ fn sign_headers(check: &mut Validator, names: &[String]) {
                 "invalid header field name; write 1 to {HEADER_NAME_BYTES_MAX} ASCII characters \
                  without blanks, colons or semicolons, like X-Campaign-ID"
             )
-        } else if CHANGED_IN_TRANSIT
+        } else if FIELDS_CHANGED_IN_TRANSIT
             .iter()
             .any(|one| one.eq_ignore_ascii_case(name))
         {
@@ -290,7 +310,7 @@ fn sign_headers(check: &mut Validator, names: &[String]) {
         } else {
             continue;
         };
-        check.fault(format!("{FIELD}[{n}]"), text);
+        check.add_error(format!("{FIELD}[{n}]"), text);
     }
 }
 
@@ -325,7 +345,7 @@ fn parse_target(
     namespace: &str,
     source: ResourceSource,
 ) -> Result<Target, TargetError> {
-    let port = bounded(spec.port, 1, u16::MAX)?;
+    let port = check_bounds(spec.port, 1, u16::MAX)?;
     let host = match (&spec.host, &spec.service_ref, source) {
         (_, Some(_), ResourceSource::Files) => {
             return Err(TargetError::ServiceOutsideKubernetes);

@@ -31,12 +31,12 @@ pub struct AccountSecret {
 
 /// Returns an account's username: from the spec, else the Secret, else `name@namespace`.
 pub fn account_username(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
     secret: &AccountSecret,
 ) -> String {
     let written = spec.username.as_ref().or(secret.username.as_ref());
-    let usual = || format!("{}@{}", of.name, of.namespace);
+    let usual = || format!("{}@{}", resource_id.name, resource_id.namespace);
     written.map_or_else(usual, |name| name.trim().to_owned())
 }
 
@@ -46,57 +46,63 @@ pub fn account_username(
 /// # Errors
 /// Returns all validation errors.
 pub fn submission_account(
-    of: ResourceId<'_>,
+    resource_id: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
     secret: &AccountSecret,
 ) -> Result<Document, Vec<FieldError>> {
     let mut check = Validator::default();
-    let username = parse_username(&account_username(of, spec, secret));
-    let username = check.value("spec.username", username);
-    let written = check.each("spec.verifiers", VERIFIERS_MAX, &spec.verifiers, |text| {
+    let username = parse_username(&account_username(resource_id, spec, secret));
+    let username = check.ok_or_record("spec.username", username);
+    let written = check.parse_each("spec.verifiers", VERIFIERS_MAX, &spec.verifiers, |text| {
         parse_verifier(text)
     });
     if let Some(name) = &spec.secret_name {
-        check.value("spec.secretName", parse_secret_name(name));
+        check.ok_or_record("spec.secretName", parse_secret_name(name));
     }
-    let ways = [
+    let credential_sources = [
         ("secretName", spec.secret_name.is_some()),
         ("serviceAccountName", spec.service_account_name.is_some()),
         ("verifiers", !spec.verifiers.is_empty()),
     ];
-    let ways = ways.iter().filter(|(_, is_written)| *is_written);
-    let ways: Vec<&str> = ways.map(|(field, _)| *field).collect();
-    match ways[..] {
+    let credential_sources = credential_sources
+        .iter()
+        .filter(|(_, is_written)| *is_written);
+    let credential_sources: Vec<&str> = credential_sources.map(|(field, _)| *field).collect();
+    match credential_sources[..] {
         [] => {
             let text = "missing: nobody could log in; `postroad account` makes a password and its verifier";
-            check.fault("spec.verifiers", text);
+            check.add_error("spec.verifiers", text);
         }
         [first, second, ..] => {
             let text = format!("both {first} and {second} are written; keep one of them");
-            check.fault(format!("spec.{second}"), text);
+            check.add_error(format!("spec.{second}"), text);
         }
         [_] => {}
     }
     if spec.senders.is_empty() {
         let text = "missing; name the domains or addresses that the account sends from, as senders: [shop.example]";
-        check.fault("spec.senders", text);
+        check.add_error("spec.senders", text);
     }
-    let senders = check.each("spec.senders", SENDERS_MAX, &spec.senders, |text| {
+    let senders = check.parse_each("spec.senders", SENDERS_MAX, &spec.senders, |text| {
         AddressPattern::parse(text)
     });
-    let networks = check.each(
+    let networks = check.parse_each(
         "spec.networks",
         ACCOUNT_NETWORKS_MAX,
         &spec.networks,
         |text| parse_network(text),
     );
     let class = spec.class.as_deref().map(parse_label).transpose();
-    let class = check.value("spec.class", class).flatten();
+    let class = check.ok_or_record("spec.class", class).flatten();
     let verifiers = match spec.secret_name {
         Some(_) => &secret.verifiers,
         None => &written,
     };
-    let key = DocumentKey::new(DocumentKind::SubmissionAccount, of.namespace, of.name);
+    let key = DocumentKey::new(
+        DocumentKind::SubmissionAccount,
+        resource_id.namespace,
+        resource_id.name,
+    );
     let document = username.map(|username| {
         let body = AccountBody {
             username,
@@ -108,15 +114,16 @@ pub fn submission_account(
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
         };
-        Document::encode(key, of.generation, Audience::Edge, &body)
+        Document::encode(key, resource_id.generation, Audience::Edge, &body)
     });
-    check.document(document)
+    check.finish_document(document)
 }
 
 /// An invalid field of a SubmissionAccount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum AccountFieldError {
-    /// The input may be a plaintext password, so it is not quoted.
+    /// The input is not a password verifier. It may be a plaintext password, so the error does not
+    /// quote it.
     #[error(
         "this is no verifier, and if it is the password, everybody can read it who reads this \
          file: take it out, and let `postroad account` make another"

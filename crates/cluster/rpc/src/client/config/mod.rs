@@ -23,18 +23,21 @@ use proto::v1::{
 pub use put::{PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError};
 pub use watch::{ConfigStream, ConfigUpdate};
 
-/// The feature level from which delivery nodes suppress whole domains.
+/// The lowest feature level (see `FEATURE_LEVEL`) at which delivery nodes can suppress mail to
+/// whole domains.
 pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
-/// The feature level from which queue nodes must also support a setting. They receive most
-/// documents and report unreadable ones as faulty.
+/// Settings introduced at this feature level or later must be supported by queue nodes too, not
+/// only by edge and delivery nodes. Queue nodes receive most config documents and report those they
+/// cannot read as faulty.
 const QUEUE_NODES_CHECKED_SINCE: u32 = 2;
-/// The feature level that this program reports. Raise it for a setting that older nodes would
-/// ignore without an error, so that commands can detect them.
+/// The version number of the config features that this build supports, which nodes report to the
+/// queue. Raise it when adding a setting that older nodes would silently ignore, so that admin
+/// commands can detect those nodes.
 pub const FEATURE_LEVEL: u32 = 3;
 /// Documents requested per page.
 const PAGE_DOCUMENTS: u32 = 1_000;
 
-/// A client for the Config service on the control group's leader.
+/// A client for the Config service, which runs on the leader of the control Raft group.
 #[derive(Clone)]
 pub struct ConfigClient {
     client: QueueClient,
@@ -45,7 +48,7 @@ pub struct ConfigClient {
 pub struct ConfigView {
     /// Revision of the whole config.
     pub revision: u64,
-    /// The writers that have stored documents.
+    /// The named sources of config (writers) that have stored documents.
     pub writers: Vec<ConfigWriter>,
     /// The documents, sorted by key.
     pub documents: Vec<ConfigListed>,
@@ -56,7 +59,8 @@ pub struct ConfigView {
 }
 
 impl ConfigView {
-    /// Returns the revision of a writer's last Put, or 0 if it has written nothing.
+    /// Returns the config revision of the last Put request by the config source named `writer`, or
+    /// 0 if it has written nothing.
     pub fn writer_revision(&self, writer: &str) -> u64 {
         let found = self.writers.iter().find(|one| one.name == writer);
         found.map_or(0, |one| one.revision)
@@ -85,7 +89,7 @@ impl ConfigView {
     }
 }
 
-/// A node would ignore a setting without an error.
+/// Error returned when a node is too old for a config setting and would silently ignore it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{role} node {name} has not confirmed that it enforces {field}; upgrade all nodes first, or remove the field"
@@ -107,7 +111,8 @@ impl ConfigClient {
         ConfigClient { client }
     }
 
-    /// Returns the writers and watching nodes, without the document list.
+    /// Returns the config's sources (writers) and the nodes that watch it, without the document
+    /// list.
     pub async fn writers_and_nodes(&self) -> Result<ConfigView, CallError> {
         Ok(self.page(String::new(), 0).await?.0)
     }
@@ -118,8 +123,8 @@ impl ConfigClient {
         let (mut view, mut more) = self.page(String::new(), PAGE_DOCUMENTS).await?;
         while more {
             let after = view.documents.last().map(|one| one.key.clone());
-            let (page, further) = self.page(after.unwrap_or_default(), PAGE_DOCUMENTS).await?;
-            more = further && !page.documents.is_empty();
+            let (page, has_more) = self.page(after.unwrap_or_default(), PAGE_DOCUMENTS).await?;
+            more = has_more && !page.documents.is_empty();
             view.documents.extend(page.documents);
             (view.revision, view.writers, view.nodes) = (page.revision, page.writers, page.nodes);
         }
@@ -127,7 +132,7 @@ impl ConfigClient {
     }
 
     async fn page(&self, after: String, limit: u32) -> Result<(ConfigView, bool), CallError> {
-        let ask = |channel| {
+        let call = |channel| {
             let after = after.clone();
             async move {
                 stub(channel)
@@ -137,7 +142,7 @@ impl ConfigClient {
         };
         let page = self
             .client
-            .call_control_leader(ask, |answer| answer.not_leader.as_ref())
+            .call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await?;
         let view = ConfigView {
             revision: page.revision,
@@ -154,7 +159,7 @@ impl ConfigClient {
         let mut found = BTreeMap::<String, Bytes>::new();
         loop {
             let after = found.keys().next_back().cloned().unwrap_or_default();
-            let ask = |channel| {
+            let call = |channel| {
                 let request = TenantResourcesRequest {
                     after: after.clone(),
                 };
@@ -162,7 +167,7 @@ impl ConfigClient {
             };
             let page = self
                 .client
-                .call_control_leader(ask, |answer| answer.not_leader.as_ref())
+                .call_control_leader(call, |answer| answer.not_leader.as_ref())
                 .await?;
             found.extend(page.resources.into_iter().map(|one| (one.key, one.body)));
             if !page.more {
@@ -177,7 +182,8 @@ impl ConfigClient {
         ConfigStream::new(self.client.clone())
     }
 
-    /// SHA-256 of the CA bundle that this client trusts, for acknowledgements.
+    /// Returns the SHA-256 of the CA bundle that this client trusts, which is reported in config
+    /// acknowledgements.
     pub fn ca_hash(&self) -> Bytes {
         let ca = self.client.inner.nodes.config.route.ca_pem();
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &ca);

@@ -12,25 +12,27 @@ use proto::v1::{
     ConfigDocument, PutConfigCommand, PutConfigOutcome, PutConfigRequest, PutConfigResponse,
 };
 
-/// How long to retry a `NotYet` outcome. A starting cluster accepts documents once its nodes have
-/// discovered each other.
+/// How long to retry a `DependencyPending` outcome. A starting cluster accepts documents once its
+/// nodes have discovered each other.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A set of config changes by one writer.
+/// A set of changes to the config documents owned by one config source (writer).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PutChange {
     /// Documents to add or replace, by key. Upserting an identical document changes nothing.
     pub upserts: Vec<ConfigDocument>,
     /// Keys to delete.
     pub deletes: Vec<String>,
-    /// Whether to delete all other documents of this writer.
+    /// Whether `upserts` is the writer's full set of documents. If so, all its other documents are
+    /// deleted.
     pub complete: bool,
 }
 
 /// Why a change, or the rest of it, was not written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PutError {
-    /// Another client wrote as this writer in the meantime.
+    /// The expected revision is stale: another client wrote config under the same writer name in
+    /// the meantime.
     #[error("{text}")]
     Conflict {
         /// Revision of the writer's last Put.
@@ -38,7 +40,7 @@ pub enum PutError {
         /// Human-readable message.
         text: String,
     },
-    /// A key belongs to another writer.
+    /// A document key is owned by a different config source (writer).
     #[error("{text}")]
     OwnedByOtherWriter {
         /// The first conflicting key.
@@ -108,7 +110,7 @@ impl ConfigClient {
     /// # Errors
     /// Returns the queue's rejection as a [`PutError`].
     pub async fn put_once(&self, put: PutConfigCommand) -> Result<u64, PutError> {
-        let ask = |channel| {
+        let call = |channel| {
             let put = Some(put.clone());
             async move { stub(channel).put_config(PutConfigRequest { put }).await }
         };
@@ -116,7 +118,7 @@ impl ConfigClient {
         loop {
             let answer = self
                 .client
-                .call_control_leader(ask, |answer| answer.not_leader.as_ref())
+                .call_control_leader(call, |answer| answer.not_leader.as_ref())
                 .await?;
             if answer.outcome() != PutConfigOutcome::NotYet || Instant::now() >= until {
                 return outcome(answer);
@@ -143,16 +145,16 @@ fn outcome(answer: PutConfigResponse) -> Result<u64, PutError> {
     }
 }
 
-type Part = (Vec<ConfigDocument>, Vec<String>);
+type PutBatch = (Vec<ConfigDocument>, Vec<String>);
 
 /// Splits a change into one or more parts that each fit in a Put. Deletes come first, so a domain
 /// that moves between documents is released before it is claimed.
-fn split(change: PutChange) -> Vec<Part> {
-    let mut parts = vec![Part::default()];
+fn split(change: PutChange) -> Vec<PutBatch> {
+    let mut parts = vec![PutBatch::default()];
     let (mut bytes, mut count) = (0, 0);
-    let mut room = |size: usize, parts: &mut Vec<Part>| {
+    let mut room = |size: usize, parts: &mut Vec<PutBatch>| {
         if count > 0 && (bytes + size > PUT_OCTETS_MAX || count == PUT_DOCUMENTS_MAX) {
-            parts.push(Part::default());
+            parts.push(PutBatch::default());
             (bytes, count) = (0, 0);
         }
         bytes += size;
@@ -177,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_change_goes_out_in_parts_that_fit() {
+    fn large_change_is_split_within_put_limits() {
         let document = |n: usize| ConfigDocument {
             key: format!("RelayDomain/a/{n}"),
             body: vec![1; 300].into(),

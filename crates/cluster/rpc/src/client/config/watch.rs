@@ -17,7 +17,8 @@ use proto::v1::{
     config_event::What,
 };
 
-/// A leader sends `Synced` every 5 s. After three missed intervals it is considered dead.
+/// Time without any message after which the leader is considered dead. A leader sends `Synced`
+/// every 5 s, so this is three intervals.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Initial reconnect backoff. Doubles up to `BACKOFF_MAX`, with 50% jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -48,7 +49,7 @@ pub struct ConfigStream {
     open: Option<OpenStream>,
     attempt: usize,
     backoff: Duration,
-    hint: Option<String>,
+    leader_hint: Option<String>,
     outage: Outage,
     /// This node's acknowledgement of the config in effect.
     ack: Option<AckConfigRequest>,
@@ -75,7 +76,7 @@ impl ConfigStream {
             open: None,
             attempt: 0,
             backoff: BACKOFF_MIN,
-            hint: None,
+            leader_hint: None,
             outage: Outage::new(OUTAGE_LOG_THRESHOLD),
             ack: None,
             ack_delivered: false,
@@ -87,7 +88,7 @@ impl ConfigStream {
     pub async fn next(&mut self) -> ConfigUpdate {
         loop {
             let got = match self.open.is_some() {
-                true => self.frame().await,
+                true => self.read_frame().await,
                 false => self.connect().await.map(|()| None),
             };
             match got {
@@ -181,19 +182,19 @@ impl ConfigStream {
     }
 
     async fn connect(&mut self) -> Result<(), WatchError> {
-        let address = match self.hint.take() {
+        let address = match self.leader_hint.take() {
             Some(address) => address,
             None => self.client.control_address(self.attempt),
         };
         self.attempt = self.attempt.wrapping_add(1);
         let node = self.client.inner.nodes.get(&address)?;
-        let ask = WatchConfigRequest {
+        let request = WatchConfigRequest {
             name: self.client.inner.nodes.config.name.clone(),
             from: self.revision,
         };
         let channel = node.link.channel.clone();
         let mut stub = stub(channel.clone());
-        let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(ask));
+        let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(request));
         let frames = match opened.await {
             Ok(Ok(frames)) => frames.into_inner(),
             Ok(Err(status)) => {
@@ -218,9 +219,9 @@ impl ConfigStream {
         Ok(())
     }
 
-    /// Reads one frame and returns an update if the frame completes one. An error describes why the
-    /// stream ended.
-    async fn frame(&mut self) -> Result<Option<ConfigUpdate>, WatchError> {
+    /// Reads one message from the watch stream, and returns a config update if the message
+    /// completes one. An error describes why the stream ended.
+    async fn read_frame(&mut self) -> Result<Option<ConfigUpdate>, WatchError> {
         let Some(open) = &mut self.open else {
             return Err(WatchError::NotOpen);
         };
@@ -236,14 +237,14 @@ impl ConfigStream {
         open.last_frame_at = Instant::now();
         if let Some(not_leader) = frame.not_leader {
             let to = not_leader.leader_address;
-            self.hint = (!to.is_empty()).then_some(to);
+            self.leader_hint = (!to.is_empty()).then_some(to);
             return Err(WatchError::NotLeader);
         }
         // The leader sends a frame as soon as it adds `Synced`, so a frame completes at most one
         // update.
         let mut ended = None;
-        for what in frame.events.into_iter().filter_map(|event| event.what) {
-            match what {
+        for change in frame.events.into_iter().filter_map(|event| event.what) {
+            match change {
                 What::Begin(begin) => {
                     open.begun = true;
                     open.is_snapshot = begin.whole;
@@ -257,7 +258,7 @@ impl ConfigStream {
                 What::Synced(synced) => {
                     self.client
                         .inner
-                        .edges
+                        .edge_count
                         .store(synced.edges, Ordering::Relaxed);
                     let first = std::mem::take(&mut open.begun);
                     let mut update = ConfigUpdate {

@@ -1,7 +1,7 @@
-//! The History service client.
+//! The client for the History service, which stores mail events.
 //!
-//! A shard's leader is queried first. Gaps are local to a replica, so other replicas are tried
-//! before a gap is returned.
+//! A shard's leader is queried first. A gap (a range of missing events) is local to one replica, so
+//! other replicas are tried before a gap is returned.
 
 mod read;
 mod replicas;
@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 use super::{CallError, QueueClient, REQUEST_DEADLINE};
 use proto::v1;
 pub use read::{HISTORY_WAIT_MAX, Page};
-use replicas::{Failure, QueryPlan};
+use replicas::{HistoryCallError, QueryPlan};
 
 /// Maximum events per response, up to 20 MB on the wire.
 pub const HISTORY_EVENTS_MAX: usize = 10_000;
@@ -46,8 +46,8 @@ impl HistoryClient {
         Ok((0..self.client.ready(REQUEST_DEADLINE).await?.shards()).collect())
     }
 
-    /// Returns the newest `limit` matching events and gaps, oldest first. A limit above
-    /// [`HISTORY_EVENTS_MAX`] is rejected.
+    /// Returns the newest `limit` matching events, oldest first, including gap markers for missing
+    /// history. A limit above [`HISTORY_EVENTS_MAX`] is rejected.
     pub async fn find(&self, filter: &Filter, limit: usize) -> Result<Vec<Event>, CallError> {
         let mut shards = self.shards().await?;
         if let Some(message) = filter.message {
@@ -71,7 +71,7 @@ impl HistoryClient {
         Ok(self.query(&[shard], seek, |_| false).await?.into())
     }
 
-    /// Computes an exact report over all shards.
+    /// Computes an exact aggregate table of mail events over all shards.
     pub async fn report(&self, query: &ReportQuery) -> Result<Table, CallError> {
         let shards = self.shards().await?;
         let has_gap = |table: &Table| !table.gaps.is_empty();
@@ -84,7 +84,7 @@ impl HistoryClient {
         plan: QueryPlan,
         filter: &Filter,
         limit: usize,
-    ) -> Result<Vec<Event>, Failure> {
+    ) -> Result<Vec<Event>, HistoryCallError> {
         let mut calls = Vec::new();
         for (address, shards) in plan {
             let request = v1::FindEventsRequest {
@@ -104,8 +104,12 @@ impl HistoryClient {
         Ok(events.split_off(events.len().saturating_sub(limit)))
     }
 
-    async fn report_at(&self, plan: QueryPlan, query: &ReportQuery) -> Result<Table, Failure> {
-        let can_split = query.top > 0 && query.by.contains(&Dimension::Domain);
+    async fn report_at(
+        &self,
+        plan: QueryPlan,
+        query: &ReportQuery,
+    ) -> Result<Table, HistoryCallError> {
+        let can_split = query.top > 0 && query.group_by.contains(&Dimension::Domain);
         let mut table = Table::default();
         let mut parts = vec![DomainPartition::default()];
         while let Some(part) = parts.pop() {
@@ -113,7 +117,9 @@ impl HistoryClient {
                 self.report_part(plan.clone(), query, part).await,
                 part.split(),
             ) {
-                (Err(Failure::TooLarge(_)), Some(halves)) if can_split => parts.extend(halves),
+                (Err(HistoryCallError::TooLarge(_)), Some(halves)) if can_split => {
+                    parts.extend(halves)
+                }
                 (rows, _) => {
                     table.merge(rows?);
                     table.keep_top(query.top);
@@ -128,9 +134,10 @@ impl HistoryClient {
         plan: QueryPlan,
         query: &ReportQuery,
         part: DomainPartition,
-    ) -> Result<Table, Failure> {
+    ) -> Result<Table, HistoryCallError> {
         let mut query = v1::ReportQuery::from(query);
-        // A row that is small on every node may be among the largest in sum.
+        // With several nodes, fetch all rows instead of each node's top rows: a row that is small
+        // on every node may be among the largest in total.
         if plan.len() > 1 {
             query.top = 0;
         }
@@ -149,13 +156,13 @@ impl HistoryClient {
         let mut table = Table::default();
         for answer in try_join_all(calls).await? {
             let part = Table::from_bytes(&answer.table);
-            table.merge(part.map_err(|error| Failure::Declined(error.to_string()))?);
+            table.merge(part.map_err(|error| HistoryCallError::Declined(error.to_string()))?);
         }
         Ok(table)
     }
 }
 
-fn decode(events: Vec<v1::Event>) -> Result<Vec<Event>, Failure> {
+fn decode(events: Vec<v1::Event>) -> Result<Vec<Event>, HistoryCallError> {
     let events: Result<_, String> = events.into_iter().map(Event::try_from).collect();
-    events.map_err(Failure::Declined)
+    events.map_err(HistoryCallError::Declined)
 }

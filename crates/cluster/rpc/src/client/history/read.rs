@@ -1,11 +1,12 @@
-//! Reads a shard's events in order, filling one replica's gaps from the others.
+//! Reads a shard's mail events in order. Events missing from one replica are fetched from the other
+//! replicas.
 
 use std::time::{Duration, Instant};
 
 use events::{Detail, Event, EventId, Filter, Kind};
 use futures::future::join_all;
 
-use super::replicas::{Failure, QueryPlan};
+use super::replicas::{HistoryCallError, QueryPlan};
 use super::{HistoryClient, decode};
 use crate::client::{CallError, REQUEST_DEADLINE};
 use proto::v1;
@@ -13,16 +14,16 @@ use proto::v1;
 /// Maximum time a read waits for events, so that a reader does not stay on a partitioned replica.
 pub const HISTORY_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How long a reader at a gap waits for an unresponsive node that may have the events. Long enough
-/// for a restart.
+/// How long a reader that hits missing events waits for an unresponsive node that may have them.
+/// Long enough for a restart.
 const GAP_WAIT: Duration = Duration::from_secs(30);
-/// Delay before querying the nodes about a gap again.
+/// Delay before asking the nodes again for a range of missing events.
 const GAP_RETRY: Duration = Duration::from_secs(1);
 
 /// Consecutive events of one shard.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Page {
-    /// The events and gaps that match, in order of id.
+    /// The matching events and markers for missing events (gaps), in ID order.
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
     pub next: EventId,
@@ -31,7 +32,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Ends the page before its first gap, and returns that gap.
+    /// Truncates the page before its first gap (a marker for missing events) and returns that gap.
     fn cut_at_gap(&mut self, after: EventId) -> Option<Event> {
         let (at, first_index) =
             self.events
@@ -52,8 +53,8 @@ impl Page {
 }
 
 impl HistoryClient {
-    /// Returns up to `limit` events after the cursor in its shard, waiting up to `wait` if there
-    /// are none. A cursor older than the retention period yields a gap.
+    /// Returns up to `limit` events after the cursor `after`, from that cursor's shard, waiting up
+    /// to `wait` if there are none. A cursor older than the retention period yields a gap marker.
     pub async fn read(
         &self,
         after: EventId,
@@ -94,7 +95,7 @@ impl HistoryClient {
         &self,
         address: String,
         request: v1::ReadEventsRequest,
-    ) -> Result<Page, Failure> {
+    ) -> Result<Page, HistoryCallError> {
         let timeout = REQUEST_DEADLINE + Duration::from_millis(request.wait_ms);
         let answer = self
             .call(address, timeout, |mut node| async move {
@@ -109,16 +110,16 @@ impl HistoryClient {
     }
 }
 
-/// Returns the best page among the responses, and whether it is final, meaning no unresponsive node
-/// could improve it.
+/// Picks the replica response that best covers `gap`, a range of missing events. Also returns
+/// whether the page is final, meaning no unresponsive node could improve it.
 fn fill_gap_from_responses(
     after: EventId,
     gap: &Event,
-    answers: Vec<Result<Page, Failure>>,
+    answers: Vec<Result<Page, HistoryCallError>>,
 ) -> (Page, bool) {
     let silent = answers
         .iter()
-        .any(|answer| matches!(answer, Err(Failure::Unavailable(..))));
+        .any(|answer| matches!(answer, Err(HistoryCallError::Unavailable(..))));
     let page = fill_gap(after, gap.clone(), answers.into_iter().flatten());
     let is_gap = page.events.iter().any(|event| event.kind == Kind::Gap);
     (page, !(silent && is_gap))
@@ -179,8 +180,13 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_uncertain_while_a_node_is_silent() {
-        let silent = || Err(Failure::Unavailable("node-2".into(), "restarting".into()));
+    fn gap_is_not_final_while_a_node_is_unavailable() {
+        let silent = || {
+            Err(HistoryCallError::Unavailable(
+                "node-2".into(),
+                "restarting".into(),
+            ))
+        };
         let lacking = || Ok(page(vec![gap(11, 20)], 20, true));
         let certain = |answers| fill_gap_from_responses(end_of(10), &gap(11, 20), answers).1;
         assert!(certain(vec![lacking(), lacking()]));

@@ -22,12 +22,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) type QueryPlan = BTreeMap<String, Vec<u32>>;
 
 /// Why a history call failed.
-pub(super) enum Failure {
+pub(super) enum HistoryCallError {
     /// The node is temporarily unavailable. Holds its address and the reason.
     Unavailable(String, String),
-    /// The node at this address lacks the service.
+    /// The node at this address is too old to have the History service.
     TooOld(String),
-    /// A smaller part of the report may succeed.
+    /// The report result is too large. Querying a smaller part of it may succeed.
     TooLarge(String),
     /// The request was rejected, and every other node would reject it too.
     Declined(String),
@@ -41,13 +41,13 @@ impl HistoryClient {
         address: String,
         timeout: Duration,
         call: impl FnOnce(Stub<Channel>) -> F,
-    ) -> Result<R, Failure>
+    ) -> Result<R, HistoryCallError>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let node = match self.client.inner.nodes.get(&address) {
             Ok(node) => node,
-            Err(error) => return Err(Failure::Unavailable(address, error.to_string())),
+            Err(error) => return Err(HistoryCallError::Unavailable(address, error.to_string())),
         };
         let stub =
             Stub::new(node.link.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -57,16 +57,17 @@ impl HistoryClient {
             Err(_) => Status::deadline_exceeded(format!("no answer for {} s", timeout.as_secs())),
         };
         Err(match status.code() {
-            Code::Unimplemented => Failure::TooOld(address),
-            Code::PermissionDenied => Failure::Forbidden(status.message().into()),
-            Code::OutOfRange => Failure::TooLarge(status.message().into()),
-            Code::FailedPrecondition => Failure::Declined(status.message().into()),
-            _ if is_permanent(&status) => Failure::Declined(status.message().into()),
-            _ => Failure::Unavailable(address, describe_status(&status)),
+            Code::Unimplemented => HistoryCallError::TooOld(address),
+            Code::PermissionDenied => HistoryCallError::Forbidden(status.message().into()),
+            Code::OutOfRange => HistoryCallError::TooLarge(status.message().into()),
+            Code::FailedPrecondition => HistoryCallError::Declined(status.message().into()),
+            _ if is_permanent(&status) => HistoryCallError::Declined(status.message().into()),
+            _ => HistoryCallError::Unavailable(address, describe_status(&status)),
         })
     }
 
-    /// Runs a query at the leaders, and at the most complete replicas if that fails or meets a gap.
+    /// Runs a history query on the shards' leaders. If that fails or the result has missing events,
+    /// retries on the replicas with the most complete history.
     pub(super) async fn query<T, F>(
         &self,
         shards: &[u32],
@@ -74,7 +75,7 @@ impl HistoryClient {
         has_gap: fn(&T) -> bool,
     ) -> Result<T, CallError>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, HistoryCallError>>,
     {
         let view = self.client.ready(REQUEST_DEADLINE).await?;
         let mut leaders = plan(shards, |shard| view.known_leader(shard).map(str::to_owned));
@@ -83,35 +84,39 @@ impl HistoryClient {
         loop {
             let planned = match leaders.take() {
                 Some(plan) => Ok(plan),
-                None => self.most_complete(shards, &failed).await,
+                None => self.plan_most_complete_replicas(shards, &failed).await,
             };
             let failure = match planned {
                 Ok(plan) => match run(plan.clone()).await {
                     Ok(answer) if has_gap(&answer) => {
-                        return Ok(match self.most_complete(shards, &failed).await {
-                            Ok(other) if other != plan => run(other).await.unwrap_or(answer),
-                            _ => answer,
-                        });
+                        return Ok(
+                            match self.plan_most_complete_replicas(shards, &failed).await {
+                                Ok(other) if other != plan => run(other).await.unwrap_or(answer),
+                                _ => answer,
+                            },
+                        );
                     }
                     Ok(answer) => return Ok(answer),
                     Err(failure) => failure,
                 },
-                Err(Failure::TooOld(address)) => Failure::Declined(format!(
+                Err(HistoryCallError::TooOld(address)) => HistoryCallError::Declined(format!(
                     "the queue node {address} runs a version that keeps no history; upgrade the queue nodes"
                 )),
                 Err(failure) => failure,
             };
             let (address, reason) = match failure {
-                Failure::Declined(text) | Failure::TooLarge(text) => {
+                HistoryCallError::Declined(text) | HistoryCallError::TooLarge(text) => {
                     return Err(CallError::Declined { text });
                 }
-                Failure::Forbidden(text) => return Err(CallError::Forbidden { text }),
-                Failure::TooOld(address) => (address, "its version keeps no history".into()),
-                Failure::Unavailable(address, reason) => (address, reason),
+                HistoryCallError::Forbidden(text) => return Err(CallError::Forbidden { text }),
+                HistoryCallError::TooOld(address) => {
+                    (address, "its version keeps no history".into())
+                }
+                HistoryCallError::Unavailable(address, reason) => (address, reason),
             };
             let now = Instant::now();
             if now >= *deadline.get_or_insert(now + REQUEST_DEADLINE) {
-                return Err(CallError::GaveUp {
+                return Err(CallError::TimedOut {
                     seconds: REQUEST_DEADLINE.as_secs(),
                     last: format!("{address}: {reason}"),
                 });
@@ -126,12 +131,13 @@ impl HistoryClient {
         self.client.view().nodes().values().cloned().collect()
     }
 
-    /// Picks the replica covering the most log entries for each shard. Nodes in `failed` rank last.
-    async fn most_complete(
+    /// Picks, for each shard, the replica whose event history covers the most Raft log entries.
+    /// Nodes in `failed` rank last.
+    async fn plan_most_complete_replicas(
         &self,
         shards: &[u32],
         failed: &BTreeSet<String>,
-    ) -> Result<QueryPlan, Failure> {
+    ) -> Result<QueryPlan, HistoryCallError> {
         let addresses = self.addresses();
         let mut calls = Vec::new();
         for address in &addresses {
@@ -169,7 +175,7 @@ impl HistoryClient {
         found.ok_or_else(|| {
             let failure = answers.into_iter().find_map(Result::err);
             failure.unwrap_or_else(|| {
-                Failure::Unavailable(
+                HistoryCallError::Unavailable(
                     addresses.join(", "),
                     "no node has a replica of the shard".into(),
                 )

@@ -40,17 +40,17 @@ impl Pki {
         Arc::new(NodeTls::load(&self.issue(role, name)).unwrap())
     }
 
-    pub fn client(&self, role: Role, endpoints: &[&str], give_up: Duration) -> QueueClient {
+    pub fn client(&self, role: Role, endpoints: &[&str], append_deadline: Duration) -> QueueClient {
         let config = ClientConfig {
             endpoints: endpoints.iter().map(|e| e.to_string()).collect(),
             tls: self.node(role, "client"),
             name: "client".into(),
         };
-        QueueClient::with_append_deadline(config, give_up)
+        QueueClient::with_append_deadline(config, append_deadline)
     }
 }
 
-/// What the node does with one request.
+/// How the scripted fake queue node handles one request.
 #[derive(Clone, Debug)]
 pub enum ScriptAction {
     Append(AppendOutcome),
@@ -60,7 +60,7 @@ pub enum ScriptAction {
     /// Responds with `NotLeader` and this leader hint.
     Redirect(String),
     /// Ends the stream with an error, leaving the request unanswered.
-    Break,
+    AbortStream,
     /// Never responds.
     Nothing,
 }
@@ -73,14 +73,14 @@ pub struct ScriptedQueue {
     seen: Arc<Mutex<Vec<Ulid>>>,
 }
 
-/// A running node.
-pub struct Node {
+/// A handle to a running fake queue node.
+pub struct FakeNodeHandle {
     pub address: String,
     pub seen: Arc<Mutex<Vec<Ulid>>>,
     pub topology: watch::Sender<Topology>,
 }
 
-impl Node {
+impl FakeNodeHandle {
     pub fn times_seen(&self, message: Ulid) -> usize {
         self.seen
             .lock()
@@ -90,8 +90,9 @@ impl Node {
     }
 }
 
-/// One shard, led by `leader`.
-pub fn led_by(leader: &str, term: u64, all: &[&str]) -> Topology {
+/// Returns a topology with one shard whose leader has the address `leader`. `all` lists every
+/// node's address.
+pub fn single_shard_topology(leader: &str, term: u64, all: &[&str]) -> Topology {
     Topology {
         cluster_id: Bytes::from_static(&[9; 16]),
         shards: 1,
@@ -123,7 +124,7 @@ pub async fn start(
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
     script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
-) -> Node {
+) -> FakeNodeHandle {
     let (listener, address) = listen().await;
     start_on(listener, address, tls, topology, script)
 }
@@ -134,14 +135,14 @@ pub fn start_on(
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
     script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
-) -> Node {
+) -> FakeNodeHandle {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let queue = ScriptedQueue {
         script: Box::new(script),
         seen: seen.clone(),
     };
     let node = FakeQueue::start_on(listener, address, tls, topology, Arc::new(queue));
-    Node {
+    FakeNodeHandle {
         address: node.address,
         seen,
         topology: node.topology,
@@ -177,7 +178,7 @@ impl fake_queue::Script for ScriptedQueue {
                 leader_address,
                 ..append_answer(AppendOutcome::NotLeader)
             }),
-            ScriptAction::Break => Reaction::AbortStream,
+            ScriptAction::AbortStream => Reaction::AbortStream,
             ScriptAction::Nothing => Reaction::Nothing,
             ScriptAction::Settle(_) => unreachable!("a settle's answer to an append"),
         }
@@ -190,7 +191,7 @@ impl fake_queue::Script for ScriptedQueue {
                 leader_address,
                 ..settle_answer(SettleOutcome::NotLeader)
             }),
-            ScriptAction::Break => Reaction::AbortStream,
+            ScriptAction::AbortStream => Reaction::AbortStream,
             ScriptAction::Nothing => Reaction::Nothing,
             ScriptAction::Append(_) | ScriptAction::Late(_) => {
                 unreachable!("an append's answer to a settle")

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::clock::now;
 use crate::connect::credentials::{Credential, Credentials};
-use crate::connect::oauth::{Network, Token, Tokens};
+use crate::connect::oauth::{Token, TokenCache, TokenFetchContext};
 use crate::connect::tls::{ClientCertificate, NextHopTls};
 use crate::route::Hop;
 
@@ -33,7 +33,7 @@ pub(crate) struct Login {
     pub(crate) sasl_credentials: Option<sasl::client::Credentials>,
     /// The client certificate for the TLS handshake.
     pub(crate) certificate: Option<ClientCertificate>,
-    declared: SmartHostLogin,
+    config: SmartHostLogin,
     source_credential: Credential,
     token: Option<Token>,
 }
@@ -57,7 +57,7 @@ pub(crate) struct CredentialError {
 #[derive(Debug)]
 pub(crate) struct Logins {
     credentials: watch::Receiver<Arc<Credentials>>,
-    tokens: Tokens,
+    tokens: TokenCache,
     failures: LoginFailures,
     /// The mechanism that last succeeded. Starting each connection with one that fails would
     /// count towards the server's limit on failed logins.
@@ -68,7 +68,7 @@ impl Logins {
     pub(crate) fn new(credentials: watch::Receiver<Arc<Credentials>>) -> Logins {
         Logins {
             credentials,
-            tokens: Tokens::default(),
+            tokens: TokenCache::default(),
             failures: LoginFailures::default(),
             mechanisms: Mutex::default(),
         }
@@ -86,7 +86,7 @@ impl Logins {
     pub(crate) async fn get(
         &self,
         declared: &SmartHostLogin,
-        network: Network<'_>,
+        network: TokenFetchContext<'_>,
     ) -> Result<Login, CredentialError> {
         loop {
             let secret = self.credential(declared);
@@ -103,7 +103,7 @@ impl Logins {
         &self,
         declared: &SmartHostLogin,
         secret: Option<Credential>,
-        network: Network<'_>,
+        network: TokenFetchContext<'_>,
     ) -> Result<Login, CredentialError> {
         let Some(credential) = secret else {
             let text = format!(
@@ -114,11 +114,11 @@ impl Logins {
             return Err(CredentialError { reason, text });
         };
         if declared.by_certificate {
-            let certificate = own_certificate(declared, &credential, network.tls)?;
+            let certificate = load_client_certificate(declared, &credential, network.tls)?;
             return Ok(Login {
                 sasl_credentials: None,
                 certificate: Some(certificate),
-                declared: declared.clone(),
+                config: declared.clone(),
                 source_credential: credential,
                 token: None,
             });
@@ -135,32 +135,32 @@ impl Logins {
             Some(username) => username.to_string(),
             None => credential.username.clone(),
         };
-        let (with, token) = match &declared.oauth {
+        let (sasl_credentials, token) = match &declared.oauth {
             None => {
                 let password = credential.password.clone();
-                let with = sasl::client::Credentials::Password { username, password };
-                (with, None)
+                let sasl_credentials = sasl::client::Credentials::Password { username, password };
+                (sasl_credentials, None)
             }
             Some(client) => {
-                let asked = self
-                    .tokens
-                    .get(client, &declared.credential, &credential, network);
-                let token = asked.await.map_err(|error| CredentialError {
+                let token_request =
+                    self.tokens
+                        .get(client, &declared.credential, &credential, network);
+                let token = token_request.await.map_err(|error| CredentialError {
                     reason: Reason::NoToken,
                     text: error.to_string(),
                 })?;
                 let text = token.text.clone();
-                let with = sasl::client::Credentials::Token {
+                let sasl_credentials = sasl::client::Credentials::Token {
                     username,
                     token: text,
                 };
-                (with, Some(token))
+                (sasl_credentials, Some(token))
             }
         };
         Ok(Login {
-            sasl_credentials: Some(with),
+            sasl_credentials: Some(sasl_credentials),
             certificate: None,
-            declared: declared.clone(),
+            config: declared.clone(),
             source_credential: credential,
             token,
         })
@@ -169,10 +169,10 @@ impl Logins {
     /// Discards a token that the host rejected. Returns `true` if it was a cached token, so that a
     /// new one may work.
     pub(crate) async fn discard_token(&self, login: &Login) -> bool {
-        let (Some(client), Some(token)) = (&login.declared.oauth, &login.token) else {
+        let (Some(client), Some(token)) = (&login.config.oauth, &login.token) else {
             return false;
         };
-        let credential = &login.declared.credential;
+        let credential = &login.config.credential;
         self.tokens.forget(client, credential, &token.text).await;
         !token.is_new
     }
@@ -180,8 +180,8 @@ impl Logins {
     /// Returns whether a login's Secret is unchanged and its token has not expired.
     pub(crate) fn is_current(&self, login: &Login) -> bool {
         let credentials = self.credentials.borrow();
-        let is_unchanged = is_federated(&login.declared)
-            || credentials.get(&login.declared.credential) == Some(&login.source_credential);
+        let is_unchanged = is_federated(&login.config)
+            || credentials.get(&login.config.credential) == Some(&login.source_credential);
         is_unchanged && login.expires_at().is_none_or(|ends| now() < ends)
     }
 
@@ -193,7 +193,7 @@ impl Logins {
         let mut credentials = self.credentials.clone();
         while self.is_current(login) {
             let changed = async {
-                // The sender is gone, so the credentials will never change.
+                // The channel's sender was dropped, so the credentials will never change.
                 if credentials.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -225,8 +225,9 @@ impl Logins {
         self.failures.active_failure(hop, secret.as_ref(), now())
     }
 
-    /// Allows an immediate retry with this credential, at an operator's request.
-    pub(crate) fn try_now(&self, credential: &str) {
+    /// Ends the login backoff for this credential, so that it is retried immediately. Called at an
+    /// operator's request.
+    pub(crate) fn clear_backoff(&self, credential: &str) {
         self.failures.clear_backoff(credential, now());
     }
 
@@ -253,24 +254,24 @@ impl Logins {
             .record_failure(hop, None, reason, result, now());
     }
 
-    /// Which mechanisms a new connection to the hop may use.
+    /// Returns the SASL mechanisms that a new connection to `hop` may use.
     pub(crate) fn mechanisms(&self, hop: &Hop) -> MechanismSelection {
         if let Some(fixed) = hop.login.as_ref().and_then(|login| login.mechanism) {
             return MechanismSelection::Only(fixed);
         }
-        let last = login_key(hop).and_then(|place| self.mechanisms.lock().get(&place).copied());
+        let last = login_key(hop).and_then(|key| self.mechanisms.lock().get(&key).copied());
         last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
     }
 
     /// Records a successful login.
     pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
         self.failures.record_success(hop);
-        if let Some((place, mechanism)) = login_key(hop).zip(mechanism) {
+        if let Some((key, mechanism)) = login_key(hop).zip(mechanism) {
             let mut all = self.mechanisms.lock();
             if all.len() >= LOGINS_MAX {
                 all.clear();
             }
-            all.insert(place, mechanism);
+            all.insert(key, mechanism);
         }
     }
 }
@@ -305,7 +306,7 @@ fn missing_key(declared: &SmartHostLogin, secret: &Credential) -> Option<&'stati
     is_missing.then_some(text)
 }
 
-fn own_certificate(
+fn load_client_certificate(
     declared: &SmartHostLogin,
     credential: &Credential,
     tls: &NextHopTls,
@@ -313,10 +314,10 @@ fn own_certificate(
     let found = credential.certificate.as_ref();
     let found = found.ok_or(crate::connect::tls::ClientCertificateError::Missing);
     let own = found.and_then(|certificate| tls.client_certificate(certificate));
-    own.map_err(|why| CredentialError {
+    own.map_err(|error| CredentialError {
         reason: Reason::NoSecret,
         text: format!(
-            "the secret {} for this smart host {why}; correct it",
+            "the secret {} for this smart host {error}; correct it",
             declared.credential
         ),
     })

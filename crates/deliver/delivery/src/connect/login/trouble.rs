@@ -46,7 +46,7 @@ pub(super) type LoginKey = (SmartHostLogin, String, u16);
 
 #[derive(Debug)]
 struct LoginFailure {
-    /// The credential that failed. The failure does not apply to any other.
+    /// The credential that failed. The backoff does not apply once the credential changes.
     secret: Option<Credential>,
     until: Instant,
     backoff: Duration,
@@ -67,9 +67,9 @@ impl LoginFailures {
         now: Instant,
     ) -> Option<v1::RecipientResult> {
         let all = self.0.lock();
-        let trouble = all.get(&login_key(hop)?)?;
-        let holds = now < trouble.until && trouble.secret.as_ref() == secret;
-        holds.then(|| trouble.result.clone())
+        let failure = all.get(&login_key(hop)?)?;
+        let holds = now < failure.until && failure.secret.as_ref() == secret;
+        holds.then(|| failure.result.clone())
     }
 
     pub(super) fn record_failure(
@@ -80,13 +80,13 @@ impl LoginFailures {
         result: &v1::RecipientResult,
         now: Instant,
     ) {
-        let Some(place) = login_key(hop) else { return };
+        let Some(key) = login_key(hop) else { return };
         metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.label())
             .increment(1);
         let mut all = self.0.lock();
         let is_same =
             |before: &&LoginFailure| before.reason == reason && before.secret.as_ref() == secret;
-        let before = all.get(&place).filter(is_same);
+        let before = all.get(&key).filter(is_same);
         if before.is_none() {
             let reason = match result.code {
                 0 => result.text.clone(),
@@ -94,12 +94,12 @@ impl LoginFailures {
             };
             tracing::warn!(
                 host = hop.host,
-                credential = %place.0.credential,
+                credential = %key.0.credential,
                 reason,
                 "no login with a smart host: its mail waits, and goes when the secret is corrected"
             );
         }
-        // No backoff is needed if no login was attempted.
+        // Back off only after a rejection. Without a Secret or token, no login was attempted.
         let backoff = match (reason, before) {
             (Reason::NoSecret | Reason::NoToken, _) => Duration::ZERO,
             (Reason::Refused, None) => BACKOFF_MIN,
@@ -108,30 +108,30 @@ impl LoginFailures {
         if all.len() >= LOGINS_MAX {
             all.clear();
         }
-        let trouble = LoginFailure {
+        let failure = LoginFailure {
             secret: secret.cloned(),
             until: now + backoff,
             backoff,
             reason,
             result: result.clone(),
         };
-        all.insert(place, trouble);
+        all.insert(key, failure);
     }
 
     pub(super) fn record_success(&self, hop: &Hop) {
-        let Some(place) = login_key(hop) else { return };
-        if self.0.lock().remove(&place).is_some() {
-            tracing::info!(host = hop.host, credential = %place.0.credential, "a smart host takes the login again");
+        let Some(key) = login_key(hop) else { return };
+        if self.0.lock().remove(&key).is_some() {
+            tracing::info!(host = hop.host, credential = %key.0.credential, "a smart host takes the login again");
         }
     }
 
     /// Ends the backoff for all logins that use this credential.
     pub(super) fn clear_backoff(&self, credential: &str, now: Instant) {
         let mut all = self.0.lock();
-        let of_it = all
+        let matching = all
             .iter_mut()
             .filter(|((login, ..), _)| *login.credential == *credential);
-        of_it.for_each(|(_, trouble)| trouble.until = now);
+        matching.for_each(|(_, failure)| failure.until = now);
     }
 }
 
@@ -154,12 +154,12 @@ mod tests {
             mechanism: None,
         };
         let mut hop = Hop::with_defaults("smtp.test".into(), ([127, 0, 0, 1], 587).into());
-        let (troubles, result) = (LoginFailures::default(), v1::RecipientResult::default());
+        let (failures, result) = (LoginFailures::default(), v1::RecipientResult::default());
         let secret = Credential::default();
         let fail = |hop: &Hop, reason, now| {
-            troubles.record_failure(hop, Some(&secret), reason, &result, now)
+            failures.record_failure(hop, Some(&secret), reason, &result, now)
         };
-        let is_known = |hop: &Hop, now| troubles.active_failure(hop, Some(&secret), now).is_some();
+        let is_known = |hop: &Hop, now| failures.active_failure(hop, Some(&secret), now).is_some();
         let mut now = Instant::now();
         fail(&hop, Reason::Refused, now);
         assert!(!is_known(&hop, now), "no login is wanted there");
@@ -176,10 +176,10 @@ mod tests {
             password: "new".into(),
             ..Credential::default()
         };
-        assert_eq!(troubles.active_failure(&hop, Some(&other), now), None);
-        troubles.clear_backoff("shop/other", now);
+        assert_eq!(failures.active_failure(&hop, Some(&other), now), None);
+        failures.clear_backoff("shop/other", now);
         assert!(is_known(&hop, now));
-        troubles.clear_backoff("shop/ses", now);
+        failures.clear_backoff("shop/ses", now);
         assert!(!is_known(&hop, now));
         fail(&hop, Reason::NoToken, now);
         assert!(!is_known(&hop, now), "the host was not asked");

@@ -1,10 +1,10 @@
-//! Why no access token is available. The messages refer to the token endpoint as "it".
+//! Errors from requesting an OAuth access token.
 
 use net::guard::ForbiddenTokenEndpoint;
 use net::http::{ConnectError, DialError, InvalidUrl};
 
 use super::assertion::AssertionError;
-use super::fetch::TIMEOUT;
+use super::fetch::TOKEN_REQUEST_TIMEOUT;
 
 /// A failure to get a token for an OAuth client.
 #[derive(Debug, thiserror::Error)]
@@ -29,18 +29,20 @@ pub(crate) enum RequestError {
     Forbidden(#[from] ForbiddenTokenEndpoint),
     #[error(transparent)]
     Connect(ConnectError),
-    #[error("no answer within {} seconds", TIMEOUT.as_secs())]
+    #[error("no answer within {} seconds", TOKEN_REQUEST_TIMEOUT.as_secs())]
     Timeout,
     #[error("its URL cannot be asked for")]
     InvalidRequest,
-    /// Omits the library's error, which may quote the response.
+    /// The response is not valid HTTP. The HTTP library's error is omitted, because it may quote
+    /// the response.
     #[error("what it answers is no HTTP")]
     NotHttp,
     #[error("it answers with a redirect, and none is followed; declare the URL to which it leads")]
     Redirect,
     #[error("its answer is too long, or ends before its time")]
     InvalidBody,
-    /// Holds the sanitized `error` and `error_description` of the response.
+    /// The endpoint rejected the request. Holds the sanitized `error` and `error_description` of
+    /// its response.
     #[error("it gives no token: {0}")]
     Denied(String),
     #[error("it gives no token, and does not say why")]

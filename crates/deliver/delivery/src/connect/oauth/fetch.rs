@@ -9,34 +9,38 @@ use net::guard::check_token_endpoint;
 use net::http::{ConnectError, Connection, Options, Url, read_body};
 use net::tls::Advice;
 
-use super::Network;
-use super::answer::{self, TokenResponse};
+use super::TokenFetchContext;
 use super::error::RequestError;
 use super::form::TokenRequest;
+use super::response::{self, TokenResponse};
 
-/// Timeout for the whole request. Mail waits for it, and providers respond within a second.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a whole token request. Mail waits during the request, and providers normally respond
+/// within a second.
+pub(super) const TOKEN_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size: a token and a few short fields.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// Resolves the endpoint, checks its addresses and requests a token from one of them.
-pub(super) async fn token(
-    network: Network<'_>,
+pub(super) async fn request_token(
+    network: TokenFetchContext<'_>,
     url: &Url,
     form: TokenRequest,
 ) -> Result<TokenResponse, RequestError> {
     let addresses = network.dialer.addresses(url).await?;
-    // The list is empty if the proxy resolves the name.
+    // `addresses` is empty if a proxy resolves the host name, so there is nothing to check.
     if !addresses.is_empty() {
         check_token_endpoint(&addresses, network.allow_private)?;
     }
-    tokio::time::timeout(TIMEOUT, send_token_request(network, url, &addresses, form))
-        .await
-        .map_err(|_| RequestError::Timeout)?
+    tokio::time::timeout(
+        TOKEN_REQUEST_TIMEOUT,
+        send_token_request(network, url, &addresses, form),
+    )
+    .await
+    .map_err(|_| RequestError::Timeout)?
 }
 
 async fn send_token_request(
-    network: Network<'_>,
+    network: TokenFetchContext<'_>,
     url: &Url,
     addresses: &[IpAddr],
     form: TokenRequest,
@@ -66,5 +70,5 @@ async fn send_token_request(
     }
     let body = read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
     let body = body.map_err(|_| RequestError::InvalidBody)?;
-    answer::parse_response(status == StatusCode::OK, &body, &form.secrets)
+    response::parse_response(status == StatusCode::OK, &body, &form.secrets)
 }

@@ -22,12 +22,13 @@ const FORM_RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 /// A token request.
 pub(super) struct TokenRequest {
     pub(super) body: Bytes,
-    /// The values in `body` that no error may quote.
+    /// The secret values in `body`, which must be redacted from error messages.
     pub(super) secrets: Vec<Secret>,
 }
 
 impl TokenRequest {
-    /// Builds a token request. `rotated` replaces the refresh token of `credential`.
+    /// Builds a token request. If `rotated` is set, it is sent instead of the refresh token in
+    /// `credential`.
     pub(super) fn new(
         client: &OAuthClient,
         credential: &Credential,

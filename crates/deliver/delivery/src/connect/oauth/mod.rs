@@ -1,7 +1,7 @@
 //! OAuth 2.0 access tokens for smart hosts.
 //!
 //! ```text
-//! answer.rs     parses the response
+//! response.rs     parses the response
 //! error.rs      why no token is available
 //! form.rs       the request for each kind of credential
 //! assertion.rs  JWTs that replace a client secret
@@ -11,11 +11,11 @@
 //! **Invariant:** a tenant's request goes only to an address that was checked; the name is not
 //! looked up again, not even by a proxy.
 
-mod answer;
 mod assertion;
 mod error;
 mod fetch;
 mod form;
+mod response;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -56,18 +56,19 @@ pub(crate) struct Token {
 
 /// The parts of a node that are needed to reach a token endpoint.
 #[derive(Clone, Copy)]
-pub(crate) struct Network<'n> {
+pub(crate) struct TokenFetchContext<'n> {
     pub(crate) tls: &'n NextHopTls,
     pub(crate) dialer: Dialer<'n>,
     /// Whether endpoints may be on loopback or private networks.
     pub(crate) allow_private: bool,
-    /// The node's federated token. `None` for a tenant's login, whose endpoint must not see it.
+    /// Path of the node's workload identity token. `None` for a tenant's login, whose token
+    /// endpoint must not receive that token.
     pub(crate) federated_token_file: Option<&'n Path>,
 }
 
 /// A cache of access tokens by OAuth client.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens {
+pub(crate) struct TokenCache {
     clients: Mutex<HashMap<ClientKey, Arc<TokenSlot>>>,
 }
 
@@ -80,47 +81,49 @@ type TokenSlot = tokio::sync::Mutex<CachedToken>;
 /// The result of a client's last token request.
 #[derive(Debug, Default)]
 struct CachedToken {
-    /// The credential used for the request.
+    /// The credential used for the last token request.
     secret: Credential,
-    /// The newest refresh token that was issued in place of the one in `secret`. In memory only.
-    rotated: Option<Secret>,
+    /// The newest refresh token that the endpoint issued to replace the configured one. Kept in
+    /// memory only.
+    rotated_refresh_token: Option<Secret>,
     token: Option<Token>,
     /// The end of the backoff and the error, after a failed request.
     failure: Option<(Instant, Arc<TokenError>)>,
 }
 
-impl Tokens {
-    /// Returns a valid token, fetching one if needed. `credential` is the name of the Secret.
-    /// All callers during a backoff share the same error.
+impl TokenCache {
+    /// Returns a valid access token, fetching one if needed. `credential` is the name of the
+    /// Secret. During the backoff after a failed request, callers without a valid token get that
+    /// request's error.
     pub(crate) async fn get(
         &self,
         client: &Arc<OAuthClient>,
         credential: &str,
         secret: &Credential,
-        network: Network<'_>,
+        network: TokenFetchContext<'_>,
     ) -> Result<Token, Arc<TokenError>> {
         let slot = self.slot(client, credential);
         let mut last = slot.lock().await;
         if last.secret != *secret {
             // Changing another key of the Secret must not bring back an expired refresh token.
             let is_same_grant = last.secret.refresh_token == secret.refresh_token;
-            let rotated = last.rotated.take().filter(|_| is_same_grant);
+            let rotated = last.rotated_refresh_token.take().filter(|_| is_same_grant);
             *last = CachedToken {
                 secret: secret.clone(),
-                rotated,
+                rotated_refresh_token: rotated,
                 ..CachedToken::default()
             };
         }
-        let former = last.token.clone().filter(|token| now() < token.ends);
-        if let Some(token) = former.clone().filter(|token| now() < token.renew) {
+        let unexpired_token = last.token.clone().filter(|token| now() < token.ends);
+        if let Some(token) = unexpired_token.clone().filter(|token| now() < token.renew) {
             return Ok(token);
         }
         // During backoff, keep using the old token until it expires.
         let refused = last.failure.as_ref().filter(|(until, _)| now() < *until);
         if let Some((_, reason)) = refused {
-            return former.ok_or_else(|| reason.clone());
+            return unexpired_token.ok_or_else(|| reason.clone());
         }
-        match fetch(client, secret, &mut last.rotated, network).await {
+        match fetch(client, secret, &mut last.rotated_refresh_token, network).await {
             Ok(token) => {
                 let kept = Token {
                     is_new: false,
@@ -132,7 +135,7 @@ impl Tokens {
             Err(reason) => {
                 let reason = Arc::new(reason);
                 last.failure = Some((now() + FAILURE_BACKOFF, reason.clone()));
-                former.ok_or(reason)
+                unexpired_token.ok_or(reason)
             }
         }
     }
@@ -159,7 +162,7 @@ async fn fetch(
     client: &OAuthClient,
     secret: &Credential,
     rotated: &mut Option<Secret>,
-    network: Network<'_>,
+    network: TokenFetchContext<'_>,
 ) -> Result<Token, TokenError> {
     let requested_at = now();
     let url = Url::parse(&client.token_url)?;
@@ -174,7 +177,9 @@ async fn fetch(
         network.federated_token_file,
     );
     let form = form.map_err(|error| failed(error.into()))?;
-    let granted = fetch::token(network, &url, form).await.map_err(failed)?;
+    let granted = fetch::request_token(network, &url, form)
+        .await
+        .map_err(failed)?;
     if granted.refresh_token.is_some() {
         *rotated = granted.refresh_token;
     }

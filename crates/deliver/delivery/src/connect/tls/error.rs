@@ -20,7 +20,7 @@ pub(crate) enum TlsError {
     },
 }
 
-/// Why a handshake failed. The messages refer to the next hop as "it".
+/// Why a TLS handshake with a next hop failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeFailure {
     #[error("no certificate can have its name")]

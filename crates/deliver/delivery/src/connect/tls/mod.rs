@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! trust.rs  which CA bundles apply to a connection
-//! own.rs    this relay's client certificate
+//! client_certificate.rs    this relay's client certificate
 //! error.rs  why a handshake failed
 //! ```
 
@@ -30,14 +30,14 @@ use tokio_rustls::client::TlsStream;
 use crate::route::Hop;
 use crate::route::tls_requirements;
 
+mod client_certificate;
 mod error;
-mod own;
 mod trust;
 
+pub(crate) use client_certificate::{ClientCertificate, ClientCertificateError};
 use error::HandshakeFailure;
 pub(crate) use error::TlsError;
-pub(crate) use own::{ClientCertificate, ClientCertificateError};
-pub(crate) use trust::{Trust, TrustChange};
+pub(crate) use trust::{TrustChange, TrustStore};
 
 /// Handshake timeout. Generous for the two round trips required.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ const HOST_LABELS_MAX: usize = 100;
 
 /// Performs TLS handshakes with next hops and logs their failures.
 pub(crate) struct NextHopTls {
-    pub(crate) trust: Arc<Trust>,
+    pub(crate) trust: Arc<TrustStore>,
     /// When each host was last logged.
     last_logged: Mutex<HashMap<SocketAddr, Instant>>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct NextHopTls {
 pub(crate) type TlsConnection = (Box<TlsStream<TcpStream>>, String);
 
 impl NextHopTls {
-    pub(crate) fn new(trust: Trust) -> NextHopTls {
+    pub(crate) fn new(trust: TrustStore) -> NextHopTls {
         NextHopTls {
             trust: Arc::new(trust),
             last_logged: Mutex::default(),
@@ -75,18 +75,20 @@ impl NextHopTls {
         ClientCertificate::new(certificate)
     }
 
-    /// Performs the TLS handshake, presenting the client certificate `own` if given.
+    /// Performs the TLS handshake, presenting the client certificate `client_certificate` if given.
     pub(crate) async fn handshake(
         &self,
         hop: &Hop,
-        own: Option<&ClientCertificate>,
+        client_certificate: Option<&ClientCertificate>,
         socket: TcpStream,
     ) -> Result<TlsConnection, TlsError> {
         let checked = trust::checks_certificate(hop);
         let clients = self.trust.for_hop(hop)?;
-        let (config, host) = match (&hop.demand, own) {
+        let (config, host) = match (&hop.tls_requirement, client_certificate) {
             (TlsRequirement::Dane(dane), _) => (clients.dane(dane.clone()), dane.base()),
-            (_, Some(own)) => (own.config(&clients.verified), &*hop.host),
+            (_, Some(client_certificate)) => {
+                (client_certificate.config(&clients.verified), &*hop.host)
+            }
             (_, None) if checked => (clients.verified, &*hop.host),
             (_, None) => (clients.unverified, &*hop.host),
         };
@@ -100,9 +102,10 @@ impl NextHopTls {
         };
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
-            // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses
-            // its address.
-            Err(_) if hop.demand == TlsRequirement::Certificate => {
+            // MTA-STS requires the certificate to match the host name (RFC 8461 section 4.2). Do
+            // not fall back to the IP address, since an attacker who forges the MX record also
+            // controls it.
+            Err(_) if hop.tls_requirement == TlsRequirement::Certificate => {
                 return Err(failed(HandshakeFailure::InvalidName));
             }
             // Fall back to the IP address if the host name is not valid in a certificate.
@@ -112,35 +115,36 @@ impl NextHopTls {
         let handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_result).await;
         let stream = handshake_result
             .map_err(|_| failed(HandshakeFailure::Timeout))?
-            .map_err(|error| failed(self.record_failure(hop, own, error)))?;
-        let mut facts = session_info(stream.get_ref().1, checked);
-        match own.map(ClientCertificate::was_presented) {
-            Some(true) => facts.push_str(", own certificate shown"),
-            Some(false) => facts.push_str(", own certificate not asked for"),
+            .map_err(|error| failed(self.record_failure(hop, client_certificate, error)))?;
+        let mut description = session_info(stream.get_ref().1, checked);
+        match client_certificate.map(ClientCertificate::was_presented) {
+            Some(true) => description.push_str(", own certificate shown"),
+            Some(false) => description.push_str(", own certificate not asked for"),
             None => {}
         }
-        if hop.demand != TlsRequirement::Nothing {
-            let fault = self.testing_mode_violation(&hop.demand, stream.get_ref().1, &name);
-            tls_requirements::record_policy_result(&hop.demand, fault.is_none());
-            facts = match fault {
-                Some(fault) => format!("{facts}, MTA-STS testing would fail: {fault}"),
-                None => format!("{facts}, {}", hop.demand),
+        if hop.tls_requirement != TlsRequirement::Nothing {
+            let fault =
+                self.testing_mode_violation(&hop.tls_requirement, stream.get_ref().1, &name);
+            tls_requirements::record_policy_result(&hop.tls_requirement, fault.is_none());
+            description = match fault {
+                Some(fault) => format!("{description}, MTA-STS testing would fail: {fault}"),
+                None => format!("{description}, {}", hop.tls_requirement),
             };
         }
-        Ok((Box::new(stream), facts))
+        Ok((Box::new(stream), description))
     }
 
     /// Classifies a failed handshake, and counts or logs it if an administrator must act.
     fn record_failure(
         &self,
         hop: &Hop,
-        own: Option<&ClientCertificate>,
+        client_certificate: Option<&ClientCertificate>,
         error: std::io::Error,
     ) -> HandshakeFailure {
-        let failure = if own.is_some_and(ClientCertificate::was_presented) {
+        let failure = if client_certificate.is_some_and(ClientCertificate::was_presented) {
             HandshakeFailure::ClientCertificateRejected(error)
         } else {
-            let advice = if hop.demand.requires_tls() {
+            let advice = if hop.tls_requirement.requires_tls() {
                 Advice::Omit
             } else if hop.login.is_some() {
                 Advice::VerifiedHost
@@ -153,22 +157,24 @@ impl NextHopTls {
             }
             HandshakeFailure::Tls(error)
         };
-        // Opportunistic TLS falls back to plaintext, which is logged there.
+        // Log only when TLS is required. A failure of opportunistic TLS is logged by the plaintext
+        // fallback.
         if failure.is_persistent() && hop.tls != TlsPolicy::Opportunistic {
-            let what = "TLS with a next hop must be, and fails: its mail waits";
-            self.warn_rate_limited(hop, &failure.to_string(), what);
+            let message = "TLS with a next hop must be, and fails: its mail waits";
+            self.warn_rate_limited(hop, &failure.to_string(), message);
         }
         failure
     }
 
-    /// Returns how a connection would violate a `testing` policy if it were enforced.
+    /// Returns how a connection would violate an MTA-STS policy in `testing` mode if the policy
+    /// were enforced.
     fn testing_mode_violation(
         &self,
-        demand: &TlsRequirement,
+        requirement: &TlsRequirement,
         connection: &rustls::ClientConnection,
         name: &ServerName<'_>,
     ) -> Option<&'static str> {
-        let TlsRequirement::Testing { is_listed } = demand else {
+        let TlsRequirement::Testing { is_listed } = requirement else {
             return None;
         };
         if !is_listed {
@@ -182,31 +188,31 @@ impl NextHopTls {
     /// Records a fallback to plaintext caused by `reason`.
     pub(crate) fn record_plaintext_fallback(&self, hop: &Hop, reason: &str) {
         metrics::counter!("postroad_delivery_clear_fallbacks_total").increment(1);
-        let what = "TLS with a next hop failed: this connection is made again in clear, the next one tries TLS first";
-        self.warn_rate_limited(hop, reason, what);
+        let message = "TLS with a next hop failed: this connection is made again in clear, the next one tries TLS first";
+        self.warn_rate_limited(hop, reason, message);
     }
 
     /// Records that a host stopped offering TLS. No policy requires it, so its mail is sent in
     /// plaintext.
     pub(crate) fn record_downgrade(&self, hop: &Hop) {
         metrics::counter!("postroad_delivery_tls_downgrades_total").increment(1);
-        let what = "a next hop that had TLS gets mail in clear: its set-up has changed, or something on the way alters its replies";
-        self.warn_rate_limited(hop, "it no longer offers STARTTLS", what);
+        let message = "a next hop that had TLS gets mail in clear: its set-up has changed, or something on the way alters its replies";
+        self.warn_rate_limited(hop, "it no longer offers STARTTLS", message);
     }
 
     /// Logs a warning about a host, unless one was logged recently.
-    fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
+    fn warn_rate_limited(&self, hop: &Hop, reason: &str, message: &str) {
         let now = crate::clock::now();
         let mut last_logged = self.last_logged.lock();
-        let lately = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
-        if last_logged.get(&hop.address).is_some_and(lately) {
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
+        if last_logged.get(&hop.address).is_some_and(is_recent) {
             return;
         }
         if last_logged.len() >= LOGGED_HOSTS_MAX {
             last_logged.clear();
         }
         last_logged.insert(hop.address, now);
-        tracing::warn!(host = hop.host, address = %hop.address, reason, "{what}");
+        tracing::warn!(host = hop.host, address = %hop.address, reason, "{message}");
     }
 }
 
@@ -248,7 +254,7 @@ fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String 
     let suite = connection.negotiated_cipher_suite();
     let cipher = suite.and_then(|suite| suite.suite().as_str());
     let checked = if checked { "checked" } else { "not checked" };
-    // Use the IANA name.
+    // Convert rustls's cipher suite name to the IANA name.
     let cipher = cipher.unwrap_or_default().replace("TLS13_", "TLS_");
     format!("{version} {cipher}, certificate {checked}")
 }

@@ -1,4 +1,5 @@
-//! Which CA bundles apply to a connection: the pool's, and the one that its host names.
+//! Selects the CA bundles for a connection: the DeliveryPool's bundle and the one configured for
+//! the next hop.
 
 use std::sync::Arc;
 
@@ -11,20 +12,20 @@ use crate::route::Hop;
 use crate::route::resolve::RouteKey;
 use crate::route::tls_requirements::is_sts_exception;
 
-/// Client configurations that follow the declared CA bundles.
-pub(crate) struct Trust {
+/// Provides TLS client configs that trust the CA bundles in the current resource catalog.
+pub(crate) struct TrustStore {
     configured: Arc<LiveConfig>,
     cache: ClientCache,
 }
 
-impl Trust {
-    pub(crate) fn new(base: TlsClients, configured: Arc<LiveConfig>) -> Trust {
+impl TrustStore {
+    pub(crate) fn new(base: TlsClients, configured: Arc<LiveConfig>) -> TrustStore {
         let cache = ClientCache::new(base);
-        Trust { configured, cache }
+        TrustStore { configured, cache }
     }
 
-    /// Returns the TLS clients for HTTPS and other connections that use only the pool's bundle. If
-    /// it is missing, only the base CAs are trusted.
+    /// Returns the TLS client configs for HTTPS and other connections that use only the
+    /// DeliveryPool's CA bundle. If that bundle is missing, only the base CAs are trusted.
     pub(crate) fn for_pool(&self) -> TlsClients {
         let name = self.configured.settings().ca;
         let bundle = name.and_then(|name| self.bundle(name).ok());
@@ -39,7 +40,8 @@ impl Trust {
     /// Returns the CA bundles that a connection to a hop depends on. The pool's is included only if
     /// the certificate must chain to a CA, so other mail does not wait for it.
     pub(crate) fn bundles(&self, hop: &Hop) -> Result<Vec<CaBundle>, MissingCa> {
-        let needs_ca = checks_certificate(hop) && !matches!(hop.demand, TlsRequirement::Dane(_));
+        let needs_ca =
+            checks_certificate(hop) && !matches!(hop.tls_requirement, TlsRequirement::Dane(_));
         let pool = needs_ca.then(|| self.configured.settings().ca).flatten();
         let names = pool.into_iter().chain(hop.ca.clone());
         names.map(|name| self.bundle(name)).collect()
@@ -58,7 +60,8 @@ pub(super) fn checks_certificate(hop: &Hop) -> bool {
     hop.login.is_some() || matches!(hop.tls, TlsPolicy::Required | TlsPolicy::Implicit)
 }
 
-/// What a new catalog changes about trust, so that mail that waited for it is retried at once.
+/// The changes to CA bundles and MTA-STS exceptions between two resource catalogs. Used to
+/// immediately retry mail that was deferred under the old settings.
 pub(crate) struct TrustChange<'a> {
     catalogs: [&'a Catalog; 2],
     settings: [DeliverySettings; 2],
@@ -79,17 +82,17 @@ impl<'a> TrustChange<'a> {
     }
 
     /// Whether a bundle that this next hop may depend on has changed.
-    pub(crate) fn affects_route(&self, via: &RouteKey) -> bool {
+    pub(crate) fn affects_route(&self, route_key: &RouteKey) -> bool {
         let [before, after] = self.catalogs;
         let is_changed = |target: &Target| {
             let name = target.ca.as_deref();
             self.pool_changed
                 || name.is_some_and(|name| before.ca_bundle(name) != after.ca_bundle(name))
         };
-        match via {
+        match route_key {
             RouteKey::Mx(_) => false,
             RouteKey::Site(site) => {
-                self.pool_changed && site.demands.contains(&TlsRequirement::Certificate)
+                self.pool_changed && site.tls_requirements.contains(&TlsRequirement::Certificate)
             }
             RouteKey::Fixed(targets) => targets.iter().any(is_changed),
             RouteKey::SmartHosts(hosts) => hosts.iter().any(|host| is_changed(&host.target)),

@@ -20,13 +20,16 @@ impl Worker {
             return false;
         };
         let code = sent.reply.as_ref().map(|reply| reply.code);
-        // Errors of syntax and sequence (RFC 5321 section 4.2.2).
+        // Codes 500 to 504 are syntax and sequence errors (RFC 5321 section 4.2.2), so the host
+        // rejected BDAT itself.
         let is_refused = matches!(code, Some(500..=504));
         // A host that stopped responding may have accepted the message, so it is retried like any
         // ambiguous outcome.
         if is_refused || code.is_none() {
             let hop = &connection.hop;
-            self.parts.habits.note_failed_chunking(hop.address, now());
+            self.parts
+                .host_capabilities
+                .note_failed_chunking(hop.address, now());
             metrics::counter!("postroad_delivery_chunking_failed_total").increment(1);
             tracing::info!(host = hop.host, address = %hop.address, code, "BDAT failed with a next hop; new connections to it use DATA");
         }

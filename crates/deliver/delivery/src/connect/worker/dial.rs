@@ -27,8 +27,8 @@ impl Worker {
     /// an attacker anyway. That connection serves only the mail waiting now; the next one tries TLS
     /// again.
     pub(super) async fn dial(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
-        let catalog = self.parts.configured.catalog.borrow().clone();
-        let test_domain = self.parts.configured.config.test_domain;
+        let catalog = self.parts.live_config.catalog.borrow().clone();
+        let test_domain = self.parts.live_config.config.test_domain;
         if let Err(refused) = guard::check_address(&catalog.unwrap_or_default(), hop, test_domain) {
             // RFC 3463 X.4.4: unable to route.
             let result = AttemptInfo::for_hop(hop, 0, 0).deferred("4.4.4", &refused.to_string());
@@ -37,8 +37,8 @@ impl Worker {
                 ..result
             }));
         }
-        if let Some(used_up) = self.quota_exhausted(hop) {
-            return Err(Box::new(used_up));
+        if let Some(quota_deferral) = self.quota_exhausted(hop) {
+            return Err(Box::new(quota_deferral));
         }
         let ca_bundles = self.parts.tls.trust.bundles(hop).map_err(|missing| {
             // RFC 3463 X.3.5: system incorrectly configured.
@@ -52,7 +52,8 @@ impl Worker {
         Ok(connection)
     }
 
-    /// Whether the CA bundles for its host have changed since the connection was opened.
+    /// Returns whether the CA bundles for the connection's host have changed since the connection
+    /// was opened.
     pub(super) fn trust_changed(&self, connection: &Connection) -> bool {
         let current = self.parts.tls.trust.bundles(&connection.hop);
         current.as_ref() != Ok(&connection.ca_bundles)
@@ -67,35 +68,36 @@ impl Worker {
             }
             outcome => outcome,
         };
-        let mut connection = dialed.map_err(|undialed| undialed.apply_tls_policy(&hop.demand))?;
+        let mut connection =
+            dialed.map_err(|error| error.apply_tls_policy(&hop.tls_requirement))?;
         self.note_tls(&mut connection);
         Ok(connection)
     }
 
     /// Remembers that a host supports TLS, or flags an unexpected plaintext connection.
     fn note_tls(&self, connection: &mut Connection) {
-        let (hop, habits) = (&connection.hop, &self.parts.habits);
+        let (hop, capabilities) = (&connection.hop, &self.parts.host_capabilities);
         if !connection.tls.is_empty() {
-            return habits.note_tls(hop.address);
+            return capabilities.note_tls(hop.address);
         }
         let is_withdrawn = hop.tls == TlsPolicy::Opportunistic && !connection.extensions().starttls;
-        if is_withdrawn && habits.had_tls(hop.address) {
+        if is_withdrawn && capabilities.had_tls(hop.address) {
             self.parts.tls.record_downgrade(hop);
             connection.plaintext_reason = "the host offered STARTTLS before and no longer does";
         }
-        if let TlsRequirement::Testing { .. } = hop.demand {
-            tls_requirements::record_policy_result(&hop.demand, false);
+        if let TlsRequirement::Testing { .. } = hop.tls_requirement {
+            tls_requirements::record_policy_result(&hop.tls_requirement, false);
             connection.plaintext_reason =
                 "the domain's MTA-STS policy would forbid that, and is in the mode testing";
         }
     }
 
-    /// Makes one connection attempt. `no_tls` is the preceding TLS failure, if any.
+    /// Makes one connection attempt. `tls_failure` is the preceding TLS failure, if any.
     pub(super) async fn dial_once(
         &self,
         hop: &Hop,
         starttls: Tls,
-        no_tls: &str,
+        tls_failure: &str,
         login: Option<&Login>,
     ) -> Result<Connection, SessionError> {
         let start = now();
@@ -114,7 +116,7 @@ impl Worker {
             Err(OpenError::Tls(text)) => return Err(failed(text)),
             Err(OpenError::Unreachable(text)) => return Err(unreachable_error(hop, start, &text)),
         };
-        no_tls.clone_into(&mut connection.tls_failure);
+        tls_failure.clone_into(&mut connection.tls_failure);
         metrics::counter!("postroad_connections_total").increment(1);
         loop {
             match connection.next(std::future::pending()).await {
@@ -171,7 +173,7 @@ impl Worker {
             final_dot: self.settings.final_reply_timeout,
             ..Timeouts::default()
         };
-        let next_hop = match self.next_hop.via.is_by_mx() {
+        let next_hop = match self.next_hop.route.is_by_mx() {
             true => NextHop::Mx,
             false => NextHop::Declared,
         };
@@ -182,16 +184,20 @@ impl Worker {
             tls,
             next_hop,
             lmtp: hop.lmtp,
-            chunking: self.parts.habits.may_chunk(hop.address, now()),
+            chunking: self
+                .parts
+                .host_capabilities
+                .may_use_bdat(hop.address, now()),
             pipelining: !self.next_hop.is_pipelining_disabled(now()),
-            // After a login, only the account's rights count at our edge.
+            // Omit the cluster's relay marker when logging in, because our own edge nodes then
+            // apply only the account's permissions.
             own_mark: login
                 .is_none()
                 .then(|| RelayMark::new(cluster.cluster_id())),
             login,
             mechanisms: self.parts.logins.mechanisms(hop),
             nonce: format!("{:032x}", rand::random::<u128>()),
-            ..Config::new(self.parts.configured.ehlo_host())
+            ..Config::new(self.parts.live_config.ehlo_host())
         }
     }
 }

@@ -11,7 +11,7 @@ use super::dial::SessionError;
 use crate::attempt::AttemptInfo;
 use crate::connect::connection::Connection;
 use crate::connect::login::{CredentialError, Login};
-use crate::connect::oauth::Network;
+use crate::connect::oauth::TokenFetchContext;
 use crate::connect::tls;
 use crate::route::Hop;
 
@@ -54,10 +54,10 @@ impl Worker {
         hop: &Hop,
         declared: &SmartHostLogin,
     ) -> Result<Login, Box<v1::RecipientResult>> {
-        let configured = &self.parts.configured;
+        let configured = &self.parts.live_config;
         let catalog = configured.catalog.borrow().clone().unwrap_or_default();
         let token_file = configured.config.federated_token_file.as_deref();
-        let network = Network {
+        let network = TokenFetchContext {
             tls: &self.parts.tls,
             dialer: Dialer {
                 resolver: &self.parts.resolver,
@@ -90,7 +90,8 @@ fn is_admin_login(catalog: &Catalog, login: &SmartHostLogin) -> bool {
     is_pool_login(catalog, login) || namespace == catalog.cluster_namespace()
 }
 
-/// Only the pool's logins get the node's federated token, because their token URL receives it.
+/// Returns the workload identity token file if `login` belongs to the DeliveryPool. Other logins
+/// must not get the token, because it is sent to their token URL.
 fn token_file_for<'a>(
     catalog: &Catalog,
     login: &SmartHostLogin,

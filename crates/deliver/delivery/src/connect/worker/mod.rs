@@ -15,27 +15,27 @@ use crate::attempt::{self, AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connect::connection::{Connection, Event};
 use crate::connect::null_sender;
-use crate::intake::suspects::Suspect;
+use crate::intake::suspects::CrashSuspect;
 use crate::route::next_hop::{NextHopQueue, SendPermit};
 use crate::route::resolve::{self, Resolution, RouteKey};
-use crate::route::{Hop, NoRoute};
+use crate::route::{Hop, RouteError};
 
 mod chunking;
+mod continuation;
 mod dial;
-mod further;
 mod login;
-mod next;
 mod outcome;
 mod panics;
 mod parts;
 mod prepare;
 mod quota;
-mod refusal;
+mod rejection;
 mod reply_rules;
+mod serve;
 
 use dial::failure_to_report;
 use outcome::AbortReason;
-pub(crate) use parts::Parts;
+pub(crate) use parts::WorkerContext;
 use reply_rules::ThrottleEffect;
 
 /// Maximum connections an item may lose in one attempt before it is deferred.
@@ -47,8 +47,8 @@ const REDIAL_DELAY: Duration = Duration::from_secs(1);
 /// Items that have waited longer than this are not bounced on a routing error, because their MX
 /// lookup may be stale.
 const ROUTE_MAX_AGE: Duration = Duration::from_secs(30);
-/// How long a closed connection keeps its slot, so that the host notices the close before another
-/// node connects.
+/// How long a closed connection still counts towards the cluster-wide connection limit, so that the
+/// host notices the close before another node connects.
 const SLOT_RELEASE_DELAY: Duration = Duration::from_millis(20);
 
 /// How serving a connection ended.
@@ -62,12 +62,13 @@ enum ServeOutcome {
     Broken { used: bool },
 }
 
-/// An unfinished item, with the results to use if it gets no further.
+/// A queue item whose delivery attempt is unfinished, with the results to report if the attempt
+/// cannot continue.
 type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
 
 /// Spawns a worker for each requested connection.
-pub(crate) async fn run_all(
-    parts: Arc<Parts>,
+pub(crate) async fn spawn_workers(
+    parts: Arc<WorkerContext>,
     mut wanted: mpsc::UnboundedReceiver<Arc<NextHopQueue>>,
 ) {
     while let Some(next_hop) = wanted.recv().await {
@@ -75,13 +76,14 @@ pub(crate) async fn run_all(
     }
 }
 
-/// Runs a worker until the next hop no longer needs it. The next hop already counts it as dialing.
-async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
+/// Runs a connection worker until `next_hop` no longer needs it. The caller must already have
+/// counted it as a connecting worker of `next_hop`.
+async fn run(parts: Arc<WorkerContext>, next_hop: Arc<NextHopQueue>) {
     let mut worker = Worker {
-        settings: parts.configured.settings(),
+        settings: parts.live_config.settings(),
         parts,
         next_hop,
-        counted: true,
+        is_registered: true,
         dialing: true,
         reconnect_item: None,
         next_transaction_item: None,
@@ -99,18 +101,18 @@ async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
     }
     worker.deregister();
     worker.wait_after_close().await;
-    worker.parts.connections.ended();
+    worker.parts.connections.record_closed();
     if worker.next_hop.connection_closed(now()) {
         worker.parts.connections.start(&worker.next_hop);
     }
 }
 
 struct Worker {
-    parts: Arc<Parts>,
+    parts: Arc<WorkerContext>,
     next_hop: Arc<NextHopQueue>,
     settings: DeliverySettings,
-    /// Whether the next hop still counts this connection.
-    counted: bool,
+    /// Whether this worker is still included in the next hop's connection count.
+    is_registered: bool,
     dialing: bool,
     /// An item that lost its connection and may use another one.
     reconnect_item: UnfinishedItem,
@@ -118,13 +120,14 @@ struct Worker {
     next_transaction_item: UnfinishedItem,
     /// An item that the host accepted for no recipient, to be offered to the next host.
     next_host_item: UnfinishedItem,
-    /// Whether the last host rejected this relay's setup for at least one recipient.
+    /// Whether the last host rejected at least one recipient because of this relay's configuration,
+    /// such as its credentials or TLS.
     setup_rejected: bool,
     /// Whether the last host gave a verdict on the message itself.
     message_judged: bool,
     /// Whether to reconnect to the same host, for example without PIPELINING.
     retry_same_host: bool,
-    /// The send permit for the next transaction.
+    /// The rate limiter's permission to start the next transaction, if already acquired.
     send_permit: Option<SendPermit>,
     has_dialed: bool,
     /// Whether the host is throttling. The connection then ends and no other host is tried.
@@ -133,11 +136,11 @@ struct Worker {
 
 impl Worker {
     async fn connect_and_serve(&mut self) {
-        let config = &self.parts.configured.config;
-        let found = resolve::hops(
-            &self.next_hop.via,
+        let config = &self.parts.live_config.config;
+        let found = resolve::resolve_hops(
+            &self.next_hop.route,
             &self.parts.resolver,
-            &self.parts.configured.own_identity(),
+            &self.parts.live_config.own_identity(),
             config.smtp_port,
             config.ipv4_only || self.settings.ipv4_only,
             self.settings.dane,
@@ -149,13 +152,13 @@ impl Worker {
                 let site = Box::pin(self.parts.dispatcher.resolve_next_hop(&domain)).await;
                 return self.parts.dispatcher.reroute(self.next_hop.drain(), &site);
             }
-            Err(no) => return self.fail_unroutable(&no),
+            Err(no_route) => return self.fail_unroutable(&no_route),
         };
         let mut last: Option<v1::RecipientResult> = None;
         let mut next = 0;
         // Whether this task just closed a connection to the current host.
         let mut ended = false;
-        while let Some(hop) = route.hops.get(next) {
+        while let Some(hop) = route.build_route.get(next) {
             self.wait_after_close().await;
             if !self.next_hop.may_dial(last.is_some(), now()) {
                 return self.requeue_carried_item();
@@ -169,10 +172,10 @@ impl Worker {
                 }
                 Err(failure) => {
                     ended = false;
-                    next = further::next_hop_after_failure(&route.hops, next, &failure);
+                    next = continuation::next_hop_after_failure(&route.build_route, next, &failure);
                     match self.apply_session_reply_rules(&failure) {
                         ThrottleEffect::No => {}
-                        ThrottleEffect::TooManyConnections => next = route.hops.len(),
+                        ThrottleEffect::TooManyConnections => next = route.build_route.len(),
                         ThrottleEffect::Throttled => return self.defer_throttled(&failure),
                     }
                     last = Some(failure_to_report(last, *failure));
@@ -193,7 +196,7 @@ impl Worker {
                         ServeOutcome::Reconnect => {}
                         ServeOutcome::Broken { used } if self.reconnect_item.is_some() => {
                             let again = used || std::mem::take(&mut self.retry_same_host);
-                            next = self.next_hop_after_loss(&route.hops, next, again);
+                            next = self.next_hop_after_loss(&route.build_route, next, again);
                         }
                         ServeOutcome::Broken { .. } => return,
                     }
@@ -201,52 +204,53 @@ impl Worker {
             }
         }
         // Every host rejected the connection or dropped it during the item.
-        let died = self.reconnect_item.as_ref();
-        let died = died.and_then(|(work, results)| work.first_open(results));
-        let Some(failure) = last.as_ref().or(died) else {
+        let lost_result = self.reconnect_item.as_ref();
+        let lost_result =
+            lost_result.and_then(|(work, results)| work.first_pending_result(results));
+        let Some(failure) = last.as_ref().or(lost_result) else {
             return;
         };
-        if let Some(pause) = self.all_quotas_exhausted(&route.hops) {
+        if let Some(pause) = self.all_quotas_exhausted(&route.build_route) {
             return self.back_off_for_quota(pause);
         }
-        let why = match failure.code / 100 {
+        let cause = match failure.code / 100 {
             _ if failure.never_reached => PauseCause::Unreachable,
             4 => PauseCause::Asked,
             _ => PauseCause::Refused,
         };
-        if self.counted
+        if self.is_registered
             && self
                 .next_hop
-                .record_connect_failure(why != PauseCause::Unreachable, now())
+                .record_connect_failure(cause != PauseCause::Unreachable, now())
         {
             return self.requeue_for_other_connections();
         }
         let text = match &last {
-            Some(failure) => attempt::cause(failure),
+            Some(failure) => attempt::describe_session_failure(failure),
             None => "its hosts end connections under mail".to_owned(),
         };
         let pause = self
             .next_hop
-            .record_failure(why, &text, now(), rand::random());
+            .record_failure(cause, &text, now(), rand::random());
         match (last, pause) {
-            (Some(failure), pause) => self.fail(&failure, pause.is_some(), pause),
+            (Some(failure), pause) => self.fail_without_session(&failure, pause.is_some(), pause),
             (None, Some(pause)) => self.back_off_and_release(&pause),
             (None, None) => {}
         }
     }
 
-    /// Requeues the carried item for other connections, if it lost at most one connection or the
-    /// host deferred it.
+    /// Requeues the item that lost its connection, so that another connection can send it. Does so
+    /// only if the item lost at most one connection or the host deferred it.
     fn requeue_for_other_connections(&mut self) {
-        let theirs = |(work, results): &mut (DeliveryItem, Vec<v1::RecipientResult>)| {
+        let should_requeue = |(work, results): &mut (DeliveryItem, Vec<v1::RecipientResult>)| {
             work.lost_connections <= 1 || attempt::host_deferred(results)
         };
-        if let Some((work, _)) = self.reconnect_item.take_if(theirs) {
+        if let Some((work, _)) = self.reconnect_item.take_if(should_requeue) {
             self.next_hop.put_back(work, now());
         }
     }
 
-    /// Requeues the carried item because this task may no longer connect.
+    /// Requeues the item that lost its connection, because this worker may no longer connect.
     fn requeue_carried_item(&mut self) {
         if let Some((work, _)) = self.reconnect_item.take() {
             self.next_hop.put_back(work, now());
@@ -254,41 +258,45 @@ impl Worker {
     }
 
     async fn wait_after_close(&self) {
-        if self.has_dialed && self.next_hop.needs_slots() {
+        if self.has_dialed && self.next_hop.has_cluster_limit() {
             tokio::time::sleep(SLOT_RELEASE_DELAY).await;
         }
     }
 
     /// Applies a routing error to all waiting items, since it concerns their destinations and not
     /// one connection.
-    fn fail_unroutable(&mut self, no: &NoRoute) {
-        let judged = |destination: &str| match &self.next_hop.via {
-            RouteKey::Mx(domain) => self.parts.declared.soften_loop_error(domain, no.clone()),
+    fn fail_unroutable(&mut self, no_route: &RouteError) {
+        let error_for = |destination: &str| match &self.next_hop.route {
+            RouteKey::Mx(domain) => self
+                .parts
+                .inbound_domains
+                .soften_loop_error(domain, no_route.clone()),
             RouteKey::Site(_) => self
                 .parts
-                .declared
-                .soften_loop_error(destination, no.for_domain(destination)),
-            RouteKey::Fixed(_) | RouteKey::SmartHosts(_) => no.clone(),
+                .inbound_domains
+                .soften_loop_error(destination, no_route.for_domain(destination)),
+            RouteKey::Fixed(_) | RouteKey::SmartHosts(_) => no_route.clone(),
         };
-        let text = no.for_domain("the domain").text;
+        let text = no_route.for_domain("the domain").text;
         let failed = || {
             (self.next_hop).record_failure(PauseCause::Unreachable, &text, now(), rand::random())
         };
-        if let Some(pause) = (!no.permanent).then(failed).flatten() {
+        if let Some(pause) = (!no_route.permanent).then(failed).flatten() {
             self.announce_backoff(&pause);
         }
-        if no.permanent && matches!(self.next_hop.via, RouteKey::Site(_)) {
-            // Their domains may have other hosts by now.
+        if no_route.permanent && matches!(self.next_hop.route, RouteKey::Site(_)) {
+            // Return long-waiting items to the queue instead of bouncing them, since their domains'
+            // MX records may have changed.
             for work in self.next_hop.drain_older(ROUTE_MAX_AGE, now()) {
                 self.parts
                     .outcomes
-                    .give_up(work.item, lease::StopReason::Fenced);
+                    .abandon(work.item, lease::StopReason::Fenced);
             }
         }
         let mut known: HashMap<String, v1::RecipientResult> = HashMap::new();
         for work in self.next_hop.drain() {
             let result = known.entry(work.destination().to_owned());
-            let result = result.or_insert_with_key(|to| attempt::unroutable(&judged(to)));
+            let result = result.or_insert_with_key(|to| attempt::unroutable(&error_for(to)));
             let results = work.results_for_all(result);
             self.settle_unsent(work, results);
         }
@@ -297,7 +305,12 @@ impl Worker {
     /// Handles failure to get a session with any host. Settles this connection's item, or all
     /// waiting items if `all`. The results are marked as never reached, because the mail was not
     /// offered.
-    fn fail(&mut self, result: &v1::RecipientResult, all: bool, pause: Option<Pause>) {
+    fn fail_without_session(
+        &mut self,
+        result: &v1::RecipientResult,
+        all: bool,
+        pause: Option<Pause>,
+    ) {
         if let Some(pause) = &pause {
             self.announce_backoff(pause);
         }
@@ -305,7 +318,7 @@ impl Worker {
             never_reached: true,
             ..result.clone()
         };
-        // An item that reached a host reports what happened there.
+        // An item that lost its connection already has results from a host, so report those.
         let carried = self.reconnect_item.take();
         let is_carried = carried.is_some();
         if let Some((work, results)) = carried {
@@ -328,7 +341,7 @@ impl Worker {
     /// Settles an item with its failure. Mail for a smart host is retried as soon as that accepts
     /// mail again.
     fn settle_unsent(&self, work: DeliveryItem, results: Vec<v1::RecipientResult>) {
-        match self.next_hop.via {
+        match self.next_hop.route {
             RouteKey::SmartHosts(_) => self.next_hop.track_unattempted(&work),
             _ => self.next_hop.track_results(&work, &results),
         }
@@ -374,8 +387,8 @@ impl Worker {
 
     /// Logs a backoff and reports it to the queue.
     fn announce_backoff(&self, pause: &Pause) {
-        let reason = self.parts.configured.log_addresses().redact(&pause.text);
-        tracing::warn!(site = %self.next_hop.via, pause = ?pause.duration, %reason, "the next hop is left alone for a while");
+        let reason = self.parts.live_config.log_addresses().redact(&pause.text);
+        tracing::warn!(site = %self.next_hop.route, pause = ?pause.duration, %reason, "the next hop is left alone for a while");
         metrics::counter!("postroad_dead_sites_total").increment(1);
         let mut destinations = self.next_hop.waiting_destinations();
         let carried = self.reconnect_item.iter();
@@ -387,17 +400,18 @@ impl Worker {
         }
     }
 
-    /// Runs one transaction for an item. Returns `Some(used)` if the connection has ended.
+    /// Runs one SMTP transaction for an item. Returns `None` if the connection is still usable, or
+    /// `Some(used)` if it has ended.
     async fn transact(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
         used: bool,
     ) -> Option<bool> {
-        let (work, mut pass) = self.with_send_permit(work).await?;
+        let (work, mut permit) = self.with_send_permit(work).await?;
         let start = now();
         let (work, admitted) = self.charge_quota(&connection.hop, work).await?;
-        let suspect = Suspect::from(&work);
+        let suspect = CrashSuspect::from(&work);
         let preparing = Box::pin(self.prepare(connection, &work));
         let prepared = self.parts.suspects.parse(suspect, preparing).await;
         let prepare::PreparedTransaction {
@@ -406,7 +420,7 @@ impl Worker {
             mut body,
             mut editor,
             selectors,
-            has_substitute,
+            can_replace_null_sender: has_substitute,
         } = match prepared {
             Ok(prepared) => prepared,
             Err(result) => {
@@ -418,16 +432,16 @@ impl Worker {
         };
         let _sending = self.parts.suspects.begin_sending(suspect);
         connection.answer(Answer::Send(Box::new(transaction)));
-        pass.mark_sent();
+        permit.mark_sent();
         let mut stopped: Option<AbortReason> = None;
         loop {
             let at = |connection: &Connection| AttemptInfo {
                 selectors: selectors.clone(),
                 ..connection.attempt_info(start)
             };
-            let event = connection.next(pass.overdue()).await;
+            let event = connection.next(permit.overdue()).await;
             if !matches!(event, Event::Ask(Question::Next)) {
-                pass.mark_answered();
+                permit.mark_answered();
             }
             match event {
                 Event::Ask(Question::Next) | Event::Interrupted => {}
@@ -447,7 +461,7 @@ impl Worker {
                 },
                 Event::Ask(Question::ConfirmFinalDot) => {
                     connection.flush_if_long().await;
-                    match self.pass_dot(&work, &body, &connection.hop, &at(connection)) {
+                    match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {
                         Ok(()) => connection.answer(Answer::Proceed),
                         Err(halt) => {
                             stopped = Some(halt);
@@ -458,17 +472,20 @@ impl Worker {
                 Event::Done(outcome) => {
                     let at = at(connection);
                     self.refund_quota(&connection.hop, admitted, Some(&outcome));
-                    if connection.lost_count() {
+                    if connection.pipelining_failed() {
                         self.next_hop.disable_pipelining(now());
                         self.retry_same_host = true;
                     }
                     connection.has_delivered |= attempt::any_accepted(&outcome);
-                    if has_substitute && stopped.is_none() && null_sender::is_refused(&outcome) {
+                    if has_substitute
+                        && stopped.is_none()
+                        && null_sender::is_sender_rejected(&outcome)
+                    {
                         self.retry_with_sender(work, &outcome, &at, &connection.hop);
                     } else {
                         self.handle_transaction_end(work, &outcome, stopped, &at, connection);
                     }
-                    drop(pass);
+                    drop(permit);
                     return self.finish_transaction(connection, used).await;
                 }
                 Event::Broken(_) | Event::Closed | Event::StartTls => {
@@ -492,10 +509,10 @@ impl Worker {
             || self.trust_changed(connection)
     }
 
-    fn set_established(&mut self, standing: bool) {
-        if self.counted && self.dialing == standing {
-            let more = self.next_hop.set_established(standing, now());
-            self.dialing = !standing;
+    fn set_established(&mut self, established: bool) {
+        if self.is_registered && self.dialing == established {
+            let more = self.next_hop.set_established(established, now());
+            self.dialing = !established;
             (0..more).for_each(|_| self.parts.connections.start(&self.next_hop));
         }
     }
@@ -503,7 +520,8 @@ impl Worker {
     /// Removes this task from the next hop's connection count, starting a replacement if items
     /// would be left waiting.
     fn deregister(&mut self) {
-        if std::mem::take(&mut self.counted) && self.next_hop.connection_ended(self.dialing, now())
+        if std::mem::take(&mut self.is_registered)
+            && self.next_hop.connection_ended(self.dialing, now())
         {
             self.parts.connections.start(&self.next_hop);
         }

@@ -9,7 +9,7 @@ use crate::attempt::{self, AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connect::batch;
 use crate::connect::connection::{Connection, Event};
-use crate::content::body::Body;
+use crate::content::body::BodyReader;
 use crate::route::Hop;
 
 /// Why the final dot was not sent.
@@ -31,19 +31,23 @@ impl Worker {
         let hop = &connection.hop;
         let wants_data = stopped.is_none() && self.should_retry_with_data(connection, outcome);
         self.retry_same_host |= wants_data;
-        let doubted =
+        let should_reconnect =
             wants_data || connection.has_delivered && attempt::may_need_new_connection(outcome);
-        let believed = doubted.then(|| attempt::as_deferred(outcome));
+        let deferred_outcome = should_reconnect.then(|| attempt::as_deferred(outcome));
         let login = connection.login.as_ref();
         let logged_in = login.is_some_and(|login| login.sasl_credentials.is_some());
         let logged_out = logged_in && attempt::needs_reauthentication(outcome);
         self.retry_same_host |= logged_out;
-        let outcome = believed.as_ref().unwrap_or(outcome);
-        let ruling = self
+        let outcome = deferred_outcome.as_ref().unwrap_or(outcome);
+        let overrides = self
             .apply_reply_rules(&work, outcome, hop)
             .filter(|_| stopped.is_none());
-        let is_ruled = self.is_throttled || ruling.as_ref().is_some_and(|ruling| ruling.is_final());
-        let is_lost = doubted || logged_out || attempt::is_retryable_connection_loss(outcome);
+        let is_ruled = self.is_throttled
+            || overrides
+                .as_ref()
+                .is_some_and(|overrides| overrides.is_final());
+        let is_lost =
+            should_reconnect || logged_out || attempt::is_retryable_connection_loss(outcome);
         let left = batch::remaining_recipients(outcome, &work.handout.recipients);
         let (ended, mut results) = match stopped {
             Some(AbortReason::Stop(stop)) => {
@@ -68,23 +72,29 @@ impl Worker {
                 self.record_replies(&work, outcome, hop);
                 let must_stop = self.is_throttled || self.parts.lifecycle.draining.is_cancelled();
                 let more = !left.is_empty() && !must_stop;
-                (TransactionEnd::Answered { more }, work.results(outcome, at))
+                (
+                    TransactionEnd::Answered {
+                        has_more_recipients: more,
+                    },
+                    work.results(outcome, at),
+                )
             }
         };
-        if let Some(ruling) = ruling {
-            ruling.apply(&mut results, &work, hop, &self.parts);
+        if let Some(overrides) = overrides {
+            overrides.apply(&mut results, &work, hop, &self.parts);
         }
-        // A known provider's hosts share one mail store, so one reply speaks for all.
+        // A known provider's hosts share one mail store, so the other hosts would give the same
+        // reply.
         let applies_to_all_hosts =
-            self.next_hop.via.provider().is_some() && self.message_judged && !self.setup_rejected;
+            self.next_hop.route.provider().is_some() && self.message_judged && !self.setup_rejected;
         let applies_to_all_hosts =
             applies_to_all_hosts && matches!(ended, TransactionEnd::Answered { .. });
         let mut stores = &*self.parts.outcomes;
         let request = || work.settle_request(0, 0, results.clone());
-        let follows =
+        let next_step =
             outcomes::after_transaction(&mut stores, work.item, ended, &results, request, now());
-        match follows {
-            NextStep::Release(stop) => self.parts.outcomes.give_up(work.item, stop),
+        match next_step {
+            NextStep::Release(stop) => self.parts.outcomes.abandon(work.item, stop),
             NextStep::Reconnect => {
                 work.lost_connections += 1;
                 self.reconnect_item = Some((work, results));
@@ -112,10 +122,12 @@ impl Worker {
         let results = work.results(&attempt::as_deferred(outcome), at);
         let mut stores = &*self.parts.outcomes;
         let request = || work.settle_request(0, 0, results.clone());
-        let ended = TransactionEnd::Answered { more: true };
-        let follows =
+        let ended = TransactionEnd::Answered {
+            has_more_recipients: true,
+        };
+        let next_step =
             outcomes::after_transaction(&mut stores, work.item, ended, &results, request, now());
-        if follows == NextStep::NextTransaction {
+        if next_step == NextStep::NextTransaction {
             work.null_sender_refused_by = Some(hop.host.clone());
             self.next_transaction_item = Some((work, results));
         } else {
@@ -132,7 +144,8 @@ impl Worker {
     ) -> Option<bool> {
         loop {
             match connection.next(std::future::pending()).await {
-                // Do not reuse this connection for an item that must go elsewhere (421).
+                // Keep the connection only if the host is not throttling and no item needs a new
+                // connection (for example after a 421).
                 Event::Ask(Question::Next)
                     if self.reconnect_item.is_none() && !self.is_throttled =>
                 {
@@ -146,18 +159,18 @@ impl Worker {
     }
 
     /// Verifies the body and the lease, and journals the final dot before it is sent.
-    pub(super) fn pass_dot(
+    pub(super) fn prepare_final_dot(
         &self,
         work: &DeliveryItem,
-        body: &Body,
+        body: &BodyReader,
         hop: &Hop,
         at: &AttemptInfo,
     ) -> Result<(), AbortReason> {
         body.check(work)
             .map_err(|error| AbortReason::LocalError(error.to_string()))?;
-        let if_lost = work.settle_request(0, 0, work.if_lost(hop, at));
+        let if_lost = work.settle_request(0, 0, work.results_if_crashed(hop, at));
         let mut stores = &*self.parts.outcomes;
-        let passed = outcomes::pass_dot(&mut stores, work.item, if_lost, now());
+        let passed = outcomes::prepare_final_dot(&mut stores, work.item, if_lost, now());
         passed.map(|_| ()).map_err(|halt| match halt {
             outcomes::FinalDotError::Stop(stop) => AbortReason::Stop(stop),
             outcomes::FinalDotError::Journal(error) => {

@@ -8,7 +8,7 @@ use futures::FutureExt;
 use super::Worker;
 use crate::attempt::DeliveryItem;
 use crate::connect::connection::Connection;
-use crate::outcome::after_panic;
+use crate::outcome::panic_result;
 
 impl Worker {
     /// Runs the worker. A panic outside a transaction is blamed on the next hop, so all its waiting
@@ -24,7 +24,7 @@ impl Worker {
                 .take()
                 .or(self.next_transaction_item.take())
                 .or(self.next_host_item.take());
-            self.fail(&after_panic(), true, None);
+            self.fail_without_session(&panic_result(), true, None);
         }
     }
 

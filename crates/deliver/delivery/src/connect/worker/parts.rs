@@ -9,45 +9,45 @@ use suppression::Checker;
 use crate::connect::capabilities::HostCapabilityCache;
 use crate::connect::login::Logins;
 use crate::connect::tls::NextHopTls;
-use crate::content::dkim::Signatures;
-use crate::intake::declared::KnownInboundDomains;
-use crate::intake::returned::FeedbackHandler;
-use crate::intake::suspects::Suspects;
+use crate::content::dkim::SignatureCache;
+use crate::intake::feedback_handler::FeedbackHandler;
+use crate::intake::inbound_domains::KnownInboundDomains;
+use crate::intake::suspects::CrashTracker;
 use crate::lifecycle::Lifecycle;
 use crate::limits::Limits;
-use crate::limits::connections::Connections;
+use crate::limits::connections::ConnectionLimiter;
 use crate::limits::quota::Quotas;
 use crate::live_config::LiveConfig;
-use crate::notice::Notices;
+use crate::notice::NoticeSender;
 use crate::outcome::Outcomes;
 use crate::route::dispatch::Dispatcher;
 use crate::route::site::SiteCache;
 
 /// The node components shared by all workers.
-pub(crate) struct Parts {
-    pub(crate) configured: Arc<LiveConfig>,
+pub(crate) struct WorkerContext {
+    pub(crate) live_config: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
 
-    // For reaching a host.
+    // Components used to reach a host.
     pub(crate) resolver: Resolver,
     pub(crate) sites: Arc<SiteCache>,
-    pub(crate) declared: Arc<KnownInboundDomains>,
-    pub(crate) connections: Arc<Connections>,
+    pub(crate) inbound_domains: Arc<KnownInboundDomains>,
+    pub(crate) connections: Arc<ConnectionLimiter>,
     pub(crate) tls: NextHopTls,
-    pub(crate) habits: HostCapabilityCache,
+    pub(crate) host_capabilities: HostCapabilityCache,
     pub(crate) logins: Arc<Logins>,
 
-    // For sending a message.
+    // Components used to send a message.
     pub(crate) queue: QueueClient,
     pub(crate) quotas: Quotas,
-    pub(crate) suspects: Arc<Suspects>,
-    pub(crate) signatures: Arc<Signatures>,
-    pub(crate) returned: Arc<FeedbackHandler>,
+    pub(crate) suspects: Arc<CrashTracker>,
+    pub(crate) signatures: Arc<SignatureCache>,
+    pub(crate) feedback: Arc<FeedbackHandler>,
     pub(crate) suppressions: Arc<Checker>,
 
-    // For handling results.
+    // Components used to handle delivery results.
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    pub(crate) notices: Notices,
+    pub(crate) notices: NoticeSender,
 }

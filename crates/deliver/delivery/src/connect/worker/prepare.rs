@@ -11,10 +11,10 @@ use super::Worker;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::connect::connection::Connection;
 use crate::connect::null_sender;
-use crate::content::body::{Body, BodyError};
+use crate::content::body::{BodyError, BodyReader};
 use crate::content::dkim;
 use crate::content::form::MessageForm;
-use crate::content::header_edit::{Editor, HeaderEdit};
+use crate::content::header_edit::{HeaderEdit, HeaderEditor};
 use crate::intake::restrictions;
 use crate::route::guard;
 
@@ -23,13 +23,13 @@ pub(super) struct PreparedTransaction {
     pub(super) transaction: Transaction,
     /// Header fields to prepend, if any.
     pub(super) fields: Option<Bytes>,
-    pub(super) body: Body,
+    pub(super) body: BodyReader,
     /// Edits the header as chunks of `body` pass through.
-    pub(super) editor: Editor,
+    pub(super) editor: HeaderEditor,
     /// Selectors of the DKIM keys that signed.
     pub(super) selectors: Vec<String>,
     /// Whether the null sender may be replaced with an address if the host rejects it.
-    pub(super) has_substitute: bool,
+    pub(super) can_replace_null_sender: bool,
 }
 
 impl Worker {
@@ -40,14 +40,14 @@ impl Worker {
         connection: &Connection,
         work: &DeliveryItem,
     ) -> Result<PreparedTransaction, v1::RecipientResult> {
-        let hold = |enhanced: &str, text: &str| v1::RecipientResult {
+        let defer = |enhanced: &str, text: &str| v1::RecipientResult {
             never_reached: true,
             ..AttemptInfo::default().deferred(enhanced, text)
         };
-        let unread = |error: BodyError| hold("4.3.0", &error.to_string());
+        let defer_for_body_error = |error: BodyError| defer("4.3.0", &error.to_string());
         let catalog = self
             .parts
-            .configured
+            .live_config
             .catalog
             .borrow()
             .clone()
@@ -56,25 +56,25 @@ impl Worker {
             let text = format!(
                 "the smart host's sender {sender} is in a domain of another tenant; change it in the RelayDomain"
             );
-            return Err(hold("4.3.5", &text));
+            return Err(defer("4.3.5", &text));
         }
         let (queue, hop) = (&self.parts.queue, &connection.hop);
-        let Some(mut fields) = restrictions::first_field(&catalog, hop, work) else {
+        let Some(mut fields) = restrictions::inbox_header_field(&catalog, hop, work) else {
             let text = "delivery.catch has changed; the next attempt goes to the inbox";
-            return Err(hold("4.3.5", text));
+            return Err(defer("4.3.5", text));
         };
         let edit = HeaderEdit::for_hop(hop);
-        let (signatures, configured) = (&self.parts.signatures, &self.parts.configured);
+        let (signatures, configured) = (&self.parts.signatures, &self.parts.live_config);
         let signed = signatures
             .sign(queue, configured, work, &edit, &hop.rewrites)
             .await;
-        let signed = signed.map_err(unread)?;
-        if signed.must_wait {
-            return Err(hold("4.3.5", "dkim key missing"));
+        let signed = signed.map_err(defer_for_body_error)?;
+        if signed.must_defer {
+            return Err(defer("4.3.5", "dkim key missing"));
         }
         let mut transaction = work.transaction(hop).map_err(|error| {
 let text = error.to_string();
-            let shown = self.parts.configured.log_addresses().redact(&text);
+            let shown = self.parts.live_config.log_addresses().redact(&text);
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
             AttemptInfo::default().deferred("4.3.0", &text)
         })?;
@@ -82,12 +82,12 @@ let text = error.to_string();
             false => signed.form,
             true => {
                 let offered = connection.extensions();
-                let takes = NextHopSupport {
+                let support = NextHopSupport {
                     eight_bit: offered.eight_bit,
                     utf8_header: offered.smtputf8,
                 };
-                let form = MessageForm::for_next_hop(queue, work, takes).await;
-                form.map_err(unread)?
+                let form = MessageForm::for_next_hop(queue, work, support).await;
+                form.map_err(defer_for_body_error)?
             }
         };
         form.update_transaction(&mut transaction);
@@ -96,25 +96,27 @@ let text = error.to_string();
         if let Some(address) = &hop.sender {
             let path = ReversePath::parse(address, true);
             transaction.envelope.return_path =
-                path.map_err(|error| hold("4.3.5", &format!("the smart host's sender: {error}")))?;
-            let mut body = Body::new(work, &form);
-            let mut editor = Editor::new(edit.clone());
+                path.map_err(|error| defer("4.3.5", &format!("the smart host's sender: {error}")))?;
+            let mut body = BodyReader::new(work, &form);
+            let mut editor = HeaderEditor::new(edit.clone());
             // Do a dry run over the header to compute the size.
             while !editor.is_done() {
-                let (piece, last) = body.next(queue, work).await.map_err(unread)?;
-                let read = piece.len() as u64;
-                transaction.size += editor.push(piece, last).len() as u64;
+                let (chunk, last) = body.next(queue, work).await.map_err(defer_for_body_error)?;
+                let read = chunk.len() as u64;
+                transaction.size += editor.push(chunk, last).len() as u64;
                 transaction.size = transaction.size.saturating_sub(read);
             }
         } else {
             let path = &mut transaction.envelope.return_path;
-            if let Some(field) = self.parts.returned.sign_return_path(work, path).await {
+            if let Some(field) = self.parts.feedback.sign_return_path(work, path).await {
                 fields.extend_from_slice(field.as_bytes());
             }
         }
         let mut has_substitute = false;
         if was_null && hop.smart_host {
-            let header = dkim::read_header(queue, work).await.map_err(unread)?;
+            let header = dkim::read_header(queue, work)
+                .await
+                .map_err(defer_for_body_error)?;
             let header = header.as_ref().map_or(&[][..], |header| header.block());
             let envelope = &mut transaction.envelope;
             let message = work
@@ -122,7 +124,9 @@ let text = error.to_string();
                 .message
                 .as_ref()
                 .filter(|_| hop.sender.is_none());
-            match message.and_then(|message| null_sender::substitute(&catalog, message, header)) {
+            match message
+                .and_then(|message| null_sender::substitute_sender(&catalog, message, header))
+            {
                 Some(address) if work.null_sender_refused_by.as_ref() == Some(&hop.host) => {
                     envelope.return_path = ReversePath::Mailbox(address);
                 }
@@ -135,10 +139,10 @@ let text = error.to_string();
         transaction.size += fields.len() as u64;
         Ok(PreparedTransaction {
             transaction,
-            has_substitute,
+            can_replace_null_sender: has_substitute,
             fields: (!fields.is_empty()).then(|| fields.into()),
-            body: Body::new(work, &form),
-            editor: Editor::new(edit),
+            body: BodyReader::new(work, &form),
+            editor: HeaderEditor::new(edit),
             selectors: signed.selectors,
         })
     }

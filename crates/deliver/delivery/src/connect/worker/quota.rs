@@ -22,13 +22,13 @@ fn quota_deferral(text: &str) -> v1::RecipientResult {
 impl Worker {
     /// Returns a deferral if the host's daily quota is known to be exhausted.
     pub(super) fn quota_exhausted(&self, hop: &Hop) -> Option<v1::RecipientResult> {
-        let pause = self.parts.quotas.closed(hop.quota.as_ref()?)?;
+        let pause = self.parts.quotas.exhaustion_backoff(hop.quota.as_ref()?)?;
         Some(quota_deferral(&pause.text))
     }
 
     /// Returns the shortest backoff if the quotas of all hosts are exhausted.
     pub(super) fn all_quotas_exhausted(&self, hops: &[Hop]) -> Option<Pause> {
-        let closed = |hop: &Hop| self.parts.quotas.closed(hop.quota.as_ref()?);
+        let closed = |hop: &Hop| self.parts.quotas.exhaustion_backoff(hop.quota.as_ref()?);
         let closed: Option<Vec<Pause>> = hops.iter().map(closed).collect();
         closed?.into_iter().min_by_key(|pause| pause.duration)
     }
@@ -54,7 +54,7 @@ impl Worker {
         if granted == wanted {
             return Some((work, granted));
         }
-        let reason = self.parts.quotas.closed(quota);
+        let reason = self.parts.quotas.exhaustion_backoff(quota);
         let reason = reason.map(|pause| pause.text);
         let reason = reason.as_deref().unwrap_or(
             "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and few are left",
@@ -88,6 +88,6 @@ impl Worker {
     /// Starts a backoff for exhausted quotas and defers all waiting items.
     pub(super) fn back_off_for_quota(&mut self, pause: Pause) {
         self.next_hop.start_backoff(&pause, now());
-        self.fail(&quota_deferral(&pause.text), true, Some(pause));
+        self.fail_without_session(&quota_deferral(&pause.text), true, Some(pause));
     }
 }

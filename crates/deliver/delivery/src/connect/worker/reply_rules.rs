@@ -1,5 +1,5 @@
-//! Applies reply rules, which let a rejection throttle the provider's other mail or change the
-//! recipient's verdict.
+//! Applies reply rules: patterns for SMTP rejections that throttle other mail to the same provider
+//! or change a recipient's verdict.
 
 use events::Reason;
 use message::EnhancedCode;
@@ -7,7 +7,7 @@ use proto::v1;
 use resource::pacing::{EchoedNames, ReplyAction, ReplyRule};
 use smtp::client::{Outcome, Stage, Verdict};
 
-use super::{Parts, Worker};
+use super::{Worker, WorkerContext};
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::intake::suppress;
@@ -15,8 +15,8 @@ use crate::route::Hop;
 
 /// Maximum bytes of a reply shared with other nodes and operators.
 const REPLY_BYTES_MAX: usize = 200;
-/// After this many attempts a message is no longer retried early, because the rejection may be
-/// about the message itself.
+/// Number of attempts after which a throttled message is no longer retried ahead of schedule,
+/// because the rejection may be about the message itself.
 const EARLY_ATTEMPTS_MAX: u32 = 2;
 
 /// The throttling effect of a rejection.
@@ -33,10 +33,10 @@ pub(super) struct VerdictOverrides(Vec<(u32, ReplyAction)>);
 impl VerdictOverrides {
     /// Returns whether any recipient is bounced, in which case no other connection is tried.
     pub(super) fn is_final(&self) -> bool {
-        let returns = |(_, action): &(u32, ReplyAction)| {
+        let is_bounce = |(_, action): &(u32, ReplyAction)| {
             matches!(action, ReplyAction::Return | ReplyAction::Suppress)
         };
-        self.0.iter().any(returns)
+        self.0.iter().any(is_bounce)
     }
 
     pub(super) fn apply(
@@ -44,7 +44,7 @@ impl VerdictOverrides {
         results: &mut [v1::RecipientResult],
         work: &DeliveryItem,
         hop: &Hop,
-        parts: &Parts,
+        parts: &WorkerContext,
     ) {
         for (recipient, action) in self.0 {
             let Some(result) = results.iter_mut().find(|one| one.recipient == recipient) else {
@@ -60,7 +60,7 @@ impl VerdictOverrides {
                 result.reason = Reason::UnknownRecipient as u32;
                 let note = format!("{} {} {}", hop.host, result.code, result.text);
                 let catalog = parts
-                    .configured
+                    .live_config
                     .catalog
                     .borrow()
                     .clone()
@@ -93,7 +93,7 @@ impl Worker {
         let recipients = work.handout.recipients.iter().map(|one| &*one.address);
         let names = sender.chain(recipients).chain([&*hop.host]);
         let names = self.parts.limits.rules().pacing.echoed_names(names);
-        let mut ruling = Vec::new();
+        let mut overrides = Vec::new();
         // A host that accepted the message for any recipient is not throttling.
         let mut throttle_handled = attempt::any_accepted(outcome);
         for (recipient, refusal) in refused {
@@ -111,24 +111,28 @@ impl Worker {
                     attempt::with_enhanced_code(Some(reply), &reply.text)
                 );
                 let subject = (work.tenant(), &*recipient.address);
-                throttle_handled =
-                    !matches!(self.signal(&rule, subject, &text), ThrottleEffect::No);
+                throttle_handled = !matches!(
+                    self.signal_throttling(&rule, subject, &text),
+                    ThrottleEffect::No
+                );
             }
             let is_about_one = refusal.stage == Stage::Rcpt || outcome.recipients.len() == 1;
             match rule.action {
-                // The reply does not say which recipient it means.
+                // The reply does not identify one recipient, so bounce without adding anyone to the
+                // suppression list.
                 ReplyAction::Suppress if !is_about_one => {
-                    ruling.push((recipient.recipient, ReplyAction::Return))
+                    overrides.push((recipient.recipient, ReplyAction::Return))
                 }
                 ReplyAction::Return | ReplyAction::Suppress => {
-                    ruling.push((recipient.recipient, rule.action))
+                    overrides.push((recipient.recipient, rule.action))
                 }
-                // For built-in rules, the table in `smtp` decides whether a reply bounces.
-                action if !rule.built_in => ruling.push((recipient.recipient, action)),
+                // Only user-defined rules override the verdict. For built-in rules, the `smtp`
+                // crate's reply classification decides whether a reply bounces.
+                action if !rule.built_in => overrides.push((recipient.recipient, action)),
                 _ => {}
             }
         }
-        Some(VerdictOverrides(ruling))
+        Some(VerdictOverrides(overrides))
     }
 
     /// Applies the reply rules to a rejected session, in which no mail was offered.
@@ -144,7 +148,9 @@ impl Worker {
             .matching_rule(&names, code, enhanced, &failure.text)
             .filter(|_| !failure.never_reached);
         match rule {
-            Some(rule) => self.signal(&rule, ("", ""), &format!("{code} {}", failure.text)),
+            Some(rule) => {
+                self.signal_throttling(&rule, ("", ""), &format!("{code} {}", failure.text))
+            }
             None => ThrottleEffect::No,
         }
     }
@@ -177,12 +183,12 @@ impl Worker {
         text: &str,
     ) -> Option<ReplyRule> {
         let pacing = &self.parts.limits.rules().pacing;
-        let provider = self.next_hop.via.provider();
+        let provider = self.next_hop.route.provider();
         let rule = pacing
-            .rule_ignoring(names, provider, code, enhanced, text)?
+            .matching_rule_ignoring(names, provider, code, enhanced, text)?
             .clone();
         let provider = &self.next_hop.provider;
-        let name = if provider.is_named {
+        let name = if provider.has_own_metrics {
             provider.name()
         } else {
             "other"
@@ -191,21 +197,22 @@ impl Worker {
         Some(rule)
     }
 
-    /// Signals throttling to this node and the allocator. `tenant` and `recipient` identify the
-    /// mail that was rejected.
-    fn signal(
+    /// Applies a throttling rule on this node and reports it to the allocator of cluster-wide
+    /// limits. `tenant` and `recipient` identify the rejected mail.
+    fn signal_throttling(
         &mut self,
         rule: &ReplyRule,
         (tenant, recipient): (&str, &str),
         reply: &str,
     ) -> ThrottleEffect {
-        let via = &self.next_hop.via;
+        let via = &self.next_hop.route;
         let (kind, tenant) = match rule.action {
             _ if !via.is_one_receiver() => return ThrottleEffect::No,
             ReplyAction::SlowDown => (v1::SignalKind::SlowDown, ""),
             ReplyAction::PauseProvider => (v1::SignalKind::Pause, ""),
             ReplyAction::PauseSender if !tenant.is_empty() => (v1::SignalKind::Pause, tenant),
-            // For a single site, each node's connection window learns the limit.
+            // Signal only for known providers. For any other next hop, each node's adaptive
+            // connection limit learns the value by itself.
             ReplyAction::FewerConnections if via.provider().is_some() => {
                 (v1::SignalKind::FewerConnections, "")
             }
@@ -215,20 +222,20 @@ impl Worker {
         let reply = message::AddressDetail::Domain
             .redact_reply(reply, recipient)
             .replace('\n', " ");
-        let (provider, is_crowded) = (
+        let (provider, too_many_connections) = (
             &self.next_hop.provider,
             kind == v1::SignalKind::FewerConnections,
         );
         if self.next_hop.should_log_setup_rejection(now()) {
-            let reply = self.parts.configured.log_addresses().redact(&reply);
+            let reply = self.parts.live_config.log_addresses().redact(&reply);
             tracing::warn!(provider = provider.name(), rule = %rule.name, tenant, %reply,
-                "the provider asks for reply_rules; `postroad why` shows what holds its mail back");
+                "the provider asks for patience; `postroad why` shows what holds its mail back");
         }
         let signal = v1::ProviderSignal {
-            provider: provider.key.to_string(),
+            provider: provider.provider_key.to_string(),
             kind: kind.into(),
             tenant: tenant.to_owned(),
-            pause_ms: if is_crowded {
+            pause_ms: if too_many_connections {
                 0
             } else {
                 pacing::millis(rule.pause)
@@ -237,9 +244,9 @@ impl Worker {
             reply: reply[..reply.floor_char_boundary(REPLY_BYTES_MAX)].to_owned(),
             accepted: provider.recently_accepted(now()),
         };
-        self.parts.limits.signal(signal, now());
-        self.is_throttled = !is_crowded;
-        if is_crowded {
+        self.parts.limits.report_throttling(signal, now());
+        self.is_throttled = !too_many_connections;
+        if too_many_connections {
             ThrottleEffect::TooManyConnections
         } else {
             ThrottleEffect::Throttled

@@ -11,15 +11,16 @@ use resource::{Catalog, DkimSettings};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{MissingKey, SigningKey, SigningKeys};
+use super::{MissingKeyPolicy, SigningKey, SigningKeys};
 
 /// File polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of a Secret that holds the key.
 const KEY_FILE_NAME: &str = "private.key";
 
-/// The state of each file when it was last read. `None` if it did not exist.
-type Stamps = HashMap<PathBuf, Option<FileStamp>>;
+/// The metadata of each key file when it was last read, used to detect changes. `None` if the file
+/// did not exist.
+type FileStamps = HashMap<PathBuf, Option<FileStamp>>;
 type CatalogWatch = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Watches the keys named in the catalog. Each Secret is a subdirectory of `secrets`. An unusable
@@ -31,7 +32,7 @@ pub async fn watch_keys(
 ) -> watch::Receiver<Arc<SigningKeys>> {
     let mut files = KeyFiles {
         secrets,
-        seen: None,
+        last_loaded: None,
         last_good: HashMap::new(),
         unreadable: Vec::new(),
     };
@@ -58,7 +59,7 @@ pub async fn watch_keys(
 struct KeyFiles {
     secrets: PathBuf,
     /// The DKIM config and file states at the last reload.
-    seen: Option<(Vec<DkimSettings>, Stamps)>,
+    last_loaded: Option<(Vec<DkimSettings>, FileStamps)>,
     /// The last usable key from each file. A key is wiped when its file next has valid content, or
     /// when no resource references it.
     last_good: HashMap<PathBuf, PrivateKey>,
@@ -97,7 +98,7 @@ impl KeyFiles {
                 tracing::error!(%error, "the DKIM keys could not be read; those in use stay");
                 KeyFiles {
                     secrets,
-                    seen: None,
+                    last_loaded: None,
                     last_good: HashMap::new(),
                     unreadable: Vec::new(),
                 }
@@ -108,11 +109,11 @@ impl KeyFiles {
     /// Reloads and returns the keys if anything changed.
     fn read(mut self, catalog: &Catalog) -> (KeyFiles, Option<SigningKeys>) {
         let named = catalog.dkim().iter().flat_map(|dkim| &dkim.keys);
-        let stamps: Stamps = named
+        let stamps: FileStamps = named
             .map(|(_, secret)| self.path(secret))
             .map(|path| (path.clone(), FileStamp::from_path(&path)))
             .collect();
-        let seen = self.seen.as_ref();
+        let seen = self.last_loaded.as_ref();
         let same = seen.is_some_and(|(dkim, seen)| dkim == catalog.dkim() && *seen == stamps);
         if same && !self.unreadable.iter().any(|path| is_readable(path)) {
             return (self, None);
@@ -123,14 +124,14 @@ impl KeyFiles {
         self.last_good.retain(|path, _| stamps.contains_key(path));
         for dkim in catalog.dkim() {
             let missing = match dkim.defer_without_key {
-                true => MissingKey::Defer,
-                false => MissingKey::SendUnsigned,
+                true => MissingKeyPolicy::Defer,
+                false => MissingKeyPolicy::SendUnsigned,
             };
             keys.add_domain(&dkim.tenant, &dkim.domain, missing);
             keys.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
             for (selector, secret) in &dkim.keys {
                 let path = self.path(secret);
-                match self.key(selector, &path) {
+                match self.read_key(selector, &path) {
                     Ok(key) => drop(keys.add(&dkim.tenant, &dkim.domain, key)),
                     Err(fault) => {
                         unusable += 1;
@@ -148,12 +149,12 @@ impl KeyFiles {
             }
         }
         metrics::gauge!("postroad_signing_keys_unusable").set(f64::from(unusable));
-        self.seen = Some((catalog.dkim().to_vec(), stamps));
+        self.last_loaded = Some((catalog.dkim().to_vec(), stamps));
         (self, Some(keys))
     }
 
     /// Reads one key.
-    fn key(&mut self, selector: &str, path: &Path) -> Result<SigningKey, FileError> {
+    fn read_key(&mut self, selector: &str, path: &Path) -> Result<SigningKey, FileError> {
         let private = read_private_key(path)?;
         let unusable = |fault| FileError::Content {
             path: path.into(),
@@ -194,7 +195,7 @@ spec:
         let catalog = resource::load_dir(vec![("shop.yaml".into(), SHOP.into())]).unwrap();
         let files = KeyFiles {
             secrets: dir.path().into(),
-            seen: None,
+            last_loaded: None,
             last_good: HashMap::new(),
             unreadable: Vec::new(),
         };
@@ -218,11 +219,12 @@ spec:
         let (mut files, keys) = files.read(&catalog);
         assert_eq!(signing(keys), None, "it cannot be read yet");
 
-        // The file is readable again, with the same stamp as at the last poll.
+        // Make the file readable again without a change in its recorded metadata. It must still be
+        // reloaded.
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, pem.serialize_pem()).unwrap();
         let stamps = HashMap::from([(path.clone(), FileStamp::from_path(&path))]);
-        files.seen = Some((catalog.dkim().to_vec(), stamps));
+        files.last_loaded = Some((catalog.dkim().to_vec(), stamps));
         let (files, keys) = files.read(&catalog);
         assert_eq!((signing(keys), files.unreadable.len()), (Some(1), 0));
     }

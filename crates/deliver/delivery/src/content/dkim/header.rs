@@ -11,7 +11,7 @@ use crate::content::header_edit::HeaderEdit;
 
 /// The header is malformed, so a verifier might parse it differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Malformed;
+pub(super) struct MalformedHeader;
 
 /// A header block without its empty line.
 #[derive(Clone, Debug)]
@@ -30,38 +30,41 @@ pub(super) struct HeaderScanner {
 
 impl HeaderScanner {
     /// Adds a chunk. Once the header is complete, returns it and the start of the body.
-    pub(super) fn push(&mut self, piece: Bytes) -> Option<Result<(Header, Bytes), Malformed>> {
+    pub(super) fn push(
+        &mut self,
+        chunk: Bytes,
+    ) -> Option<Result<(Header, Bytes), MalformedHeader>> {
         // Fast path: the whole header is in the first chunk, so no copy is needed.
         if self.buffer.is_empty()
-            && let Some(at) = memchr::memmem::find(&piece, b"\r\n\r\n")
+            && let Some(at) = memchr::memmem::find(&chunk, b"\r\n\r\n")
         {
-            return Some(split(piece, at + 2));
+            return Some(split(chunk, at + 2));
         }
-        self.buffer.extend_from_slice(&piece);
+        self.buffer.extend_from_slice(&chunk);
         let from = self.scanned_len.saturating_sub(3);
         let found = memchr::memmem::find(&self.buffer[from..], b"\r\n\r\n");
         let Some(at) = found.map(|at| from + at + 2) else {
             self.scanned_len = self.buffer.len();
             // The edge node enforces the header limit but then adds a trace field, so allow some
             // slack.
-            return (self.scanned_len > 2 * HEADER_BYTES_MAX).then_some(Err(Malformed));
+            return (self.scanned_len > 2 * HEADER_BYTES_MAX).then_some(Err(MalformedHeader));
         };
         Some(split(std::mem::take(&mut self.buffer).freeze(), at))
     }
 }
 
 /// Splits a message into header and body. `at` is the start of the empty line.
-fn split(mut message: Bytes, at: usize) -> Result<(Header, Bytes), Malformed> {
+fn split(mut message: Bytes, at: usize) -> Result<(Header, Bytes), MalformedHeader> {
     let rest = message.split_off(at).slice(2..);
     Header::parse(message).map(|header| (header, rest))
 }
 
 impl Header {
-    pub(super) fn parse(block: Bytes) -> Result<Header, Malformed> {
+    pub(super) fn parse(block: Bytes) -> Result<Header, MalformedHeader> {
         let mut fields = Vec::new();
         let mut start = 0;
         for field in message::header::fields(&block) {
-            let name = message::header::field_name(field.whole).ok_or(Malformed)?;
+            let name = message::header::field_name(field.whole).ok_or(MalformedHeader)?;
             let end = start + field.whole.len();
             fields.push((start..start + name.len(), end - field.value.len()..end));
             start = end;
@@ -85,7 +88,7 @@ impl Header {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        !self.instances(name).is_empty()
+        !self.field_indexes(name).is_empty()
     }
 
     fn name(&self, field: usize) -> &[u8] {
@@ -97,7 +100,7 @@ impl Header {
     }
 
     /// Returns the indexes of the fields with this name.
-    fn instances(&self, name: &str) -> Vec<usize> {
+    fn field_indexes(&self, name: &str) -> Vec<usize> {
         let all = 0..self.fields.len();
         all.filter(|at| self.name(*at).eq_ignore_ascii_case(name.as_bytes()))
             .collect()
@@ -106,7 +109,7 @@ impl Header {
     /// Returns the author domain as A-labels: the domain of all addresses in the single From field
     /// or, if they differ, the one selected by Sender (RFC 5322 section 3.6.2).
     pub(crate) fn author_domain(&self) -> Result<String, Reason> {
-        let [field] = self.instances("From")[..] else {
+        let [field] = self.field_indexes("From")[..] else {
             return Err(Reason::NoAuthor);
         };
         let authors = author::domains(self.value(field));
@@ -115,7 +118,7 @@ impl Header {
         all.sort();
         all.dedup();
         if all.len() > 1 {
-            let senders = self.instances("Sender");
+            let senders = self.field_indexes("Sender");
             let senders = senders.into_iter().map(|one| self.value(one));
             let senders: Vec<_> = senders.flat_map(author::domains).collect();
             let [Some(sender)] = &senders[..] else {
@@ -176,18 +179,18 @@ mod tests {
     fn malformed_header_is_not_signed() {
         for text in ["no colon\r\n", ": x\r\n", "a b: x\r\n", " folded: x\r\n"] {
             let parsed = Header::parse(Bytes::copy_from_slice(text.as_bytes()));
-            assert_eq!(parsed.err(), Some(Malformed), "{text}");
+            assert_eq!(parsed.err(), Some(MalformedHeader), "{text}");
         }
     }
 
     #[test]
     fn header_end_is_found_for_any_chunk_size() {
         let text = b"A: b\r\nC: d\r\n\r\nbody\r\n\r\n";
-        for piece in 1..text.len() {
+        for chunk in 1..text.len() {
             let mut scan = HeaderScanner::default();
             let mut found = None;
             let mut rest = Vec::new();
-            for part in text.chunks(piece) {
+            for part in text.chunks(chunk) {
                 match found {
                     Some(_) => rest.extend_from_slice(part),
                     None => {
@@ -198,8 +201,8 @@ mod tests {
                     }
                 }
             }
-            assert_eq!(&found.unwrap().block[..], b"A: b\r\nC: d\r\n", "{piece}");
-            assert_eq!(rest, b"body\r\n\r\n", "{piece}");
+            assert_eq!(&found.unwrap().block[..], b"A: b\r\nC: d\r\n", "{chunk}");
+            assert_eq!(rest, b"body\r\n\r\n", "{chunk}");
         }
     }
 }

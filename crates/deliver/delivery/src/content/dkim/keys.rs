@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use auth::dkim::sign::SigningKey;
 
-/// Maximum keys per domain: four named by a RelayDomain, or generated keys for both algorithms,
-/// doubled during rotation.
+/// Maximum DKIM keys per domain. A RelayDomain can name four. Generated keys also need four: one
+/// per algorithm, doubled during rotation.
 const KEYS_MAX: usize = 4;
 
 /// What to do with mail that should be signed when no key is usable (`outbound.dkim.onMissingKey`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MissingKey {
+pub enum MissingKeyPolicy {
     /// Send the message unsigned.
     #[default]
     SendUnsigned,
@@ -19,11 +19,11 @@ pub enum MissingKey {
     Defer,
 }
 
-/// Keys of one domain.
+/// The DKIM keys and signing settings of one domain.
 #[derive(Debug, Default)]
 pub(super) struct DomainKeys {
     pub(super) signing: Vec<SigningKey>,
-    pub(super) missing: MissingKey,
+    pub(super) on_missing_key: MissingKeyPolicy,
     pub(super) sign_headers: Arc<[Arc<str>]>,
 }
 
@@ -37,9 +37,9 @@ pub struct SigningKeys {
 impl SigningKeys {
     /// Enables signing for a tenant's domain (lower-case A-labels). Add keys with
     /// [`SigningKeys::add`].
-    pub fn add_domain(&mut self, tenant: &str, domain: &str, missing: MissingKey) {
+    pub fn add_domain(&mut self, tenant: &str, domain: &str, missing: MissingKeyPolicy) {
         let domains = self.domains.entry(tenant.into()).or_default();
-        domains.entry(domain.into()).or_default().missing = missing;
+        domains.entry(domain.into()).or_default().on_missing_key = missing;
     }
 
     /// Sets additional header fields to sign for a domain.
@@ -67,7 +67,7 @@ impl SigningKeys {
         self.domains.is_empty()
     }
 
-    /// Tenant, domain and selectors, for logs and status.
+    /// Returns the tenant, domain and key selectors of each domain, for logs and status.
     pub fn selectors(&self) -> impl Iterator<Item = (&str, &str, Vec<&str>)> {
         self.domains.iter().flat_map(|(tenant, domains)| {
             domains.iter().map(|(domain, keys)| {
@@ -87,6 +87,6 @@ impl SigningKeys {
         domain: &str,
     ) -> impl Iterator<Item = (&str, &DomainKeys)> {
         let all = self.domains.iter();
-        all.filter_map(move |(tenant, of)| Some((tenant.as_str(), of.get(domain)?)))
+        all.filter_map(move |(tenant, domains)| Some((tenant.as_str(), domains.get(domain)?)))
     }
 }

@@ -6,14 +6,14 @@
 //! after signing.
 //!
 //! `d=` is the From domain, provided that the message's tenant owned it when the message was
-//! accepted. A message is signed once for all items that this node has leased ([`Signatures`]);
+//! accepted. A message is signed once for all items that this node has leased ([`SignatureCache`]);
 //! another node or a later attempt signs again. A submission that is sent unsigned is counted and
 //! logged with the reason.
 
 mod files;
 mod header;
 mod keys;
-mod reading;
+mod reader;
 mod sign;
 mod unsigned;
 
@@ -30,7 +30,7 @@ use resource::{AcceptanceInfo, Catalog};
 use rpc::QueueClient;
 use tokio::sync::watch;
 
-pub use self::keys::{MissingKey, SigningKeys};
+pub use self::keys::{MissingKeyPolicy, SigningKeys};
 use crate::attempt::DeliveryItem;
 use crate::content::body::BodyError;
 use crate::content::form::MessageForm;
@@ -39,44 +39,45 @@ use crate::content::signature::{Signature, SigningResult};
 use crate::live_config::LiveConfig;
 pub use files::watch_keys;
 use header::Header;
-use reading::MessageReader;
+use reader::MessageReader;
 use unsigned::Reason;
 
 /// Minimum table size at which unreferenced signatures are removed.
-const SWEEP_THRESHOLD: usize = 1024;
+const PRUNE_THRESHOLD: usize = 1024;
 
 /// Creates and caches the DKIM signatures of leased messages.
 #[derive(Debug)]
-pub(crate) struct Signatures {
+pub(crate) struct SignatureCache {
     keys: watch::Receiver<Arc<SigningKeys>>,
-    held: Mutex<SignatureTable>,
+    table: Mutex<SignatureTable>,
 }
 
 /// Weak references to signatures. The leased items own them.
 #[derive(Debug, Default)]
 struct SignatureTable {
     messages: HashMap<SignatureScope, Weak<Signature>>,
-    sweep_at: usize,
+    prune_at_len: usize,
 }
 
-impl Signatures {
-    pub(crate) fn new(keys: watch::Receiver<Arc<SigningKeys>>) -> Signatures {
-        Signatures {
+impl SignatureCache {
+    pub(crate) fn new(keys: watch::Receiver<Arc<SigningKeys>>) -> SignatureCache {
+        SignatureCache {
             keys,
-            held: Mutex::default(),
+            table: Mutex::default(),
         }
     }
 
-    /// Returns the signature slot shared by a message's leased items that have the same owner.
+    /// Returns the signature cache shared by all leased items of `message` that have the same
+    /// owner.
     pub(crate) fn slot_for(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
         let scope = SignatureScope::for_handout(message, handout);
-        let mut held = self.held();
+        let mut held = self.table();
         if let Some(found) = held.messages.get(&scope).and_then(Weak::upgrade) {
             return found;
         }
-        if held.messages.len() >= held.sweep_at.max(SWEEP_THRESHOLD) {
+        if held.messages.len() >= held.prune_at_len.max(PRUNE_THRESHOLD) {
             held.messages.retain(|_, weak| weak.strong_count() > 0);
-            held.sweep_at = 2 * held.messages.len();
+            held.prune_at_len = 2 * held.messages.len();
         }
         let fresh = Arc::new(Signature::default());
         held.messages.insert(scope, Arc::downgrade(&fresh));
@@ -105,8 +106,8 @@ impl Signatures {
         made.await.cloned()
     }
 
-    fn held(&self) -> MutexGuard<'_, SignatureTable> {
-        self.held.lock()
+    fn table(&self) -> MutexGuard<'_, SignatureTable> {
+        self.table.lock()
     }
 }
 
@@ -165,7 +166,8 @@ async fn sign_message(
         sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
     };
     let found = if metadata.is_report {
-        // The pool's `sender` may be in any tenant's domain.
+        // A smart host's fixed `sender` address may be in another tenant's domain. Do not sign the
+        // DSN with that tenant's keys.
         let is_foreign = catalog
             .owner_of(&author)
             .is_some_and(|owner| *owner != *metadata.tenant);
@@ -184,7 +186,7 @@ async fn sign_message(
         return Ok(handle_missing_key(work, &domain, keys));
     }
     let whole = match message.finish(queue, work).await? {
-        None => MessageReader::converted(queue, work).await?,
+        None => MessageReader::read_converted(queue, work).await?,
         whole => whole,
     };
     let signed = whole.and_then(|whole| {
@@ -195,13 +197,13 @@ async fn sign_message(
     let Some((fields, whole)) = signed else {
         return unsigned(Reason::Header, &author);
     };
-    // RSA keys come first.
+    // If only one signature is allowed, use the first key. RSA keys are sorted first.
     let count = if edit.single_signature {
         1
     } else {
         keys.signing.len()
     };
-    let signed = sign::fields(
+    let signed = sign::signature_fields(
         &domain,
         &keys.signing[..count],
         &fields,
@@ -219,14 +221,14 @@ async fn sign_message(
 
 /// Handles a domain with no usable key: the message is sent unsigned or deferred.
 fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys) -> SigningResult {
-    let must_wait = keys.missing == MissingKey::Defer;
+    let must_wait = keys.on_missing_key == MissingKeyPolicy::Defer;
     metrics::counter!("postroad_signatures_missing_total").increment(1);
     match must_wait {
         true => tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key"),
         false => unsigned::report_unsigned(work, Reason::NoKey, domain),
     }
     SigningResult {
-        must_wait,
+        must_defer: must_wait,
         ..SigningResult::default()
     }
 }
@@ -253,10 +255,10 @@ fn keys_for_author<'k>(
         None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
     };
     let found = usable(&wildcard, author)?;
-    let above = resource::apex(&wildcard);
-    let own = usable(above, above).filter(|own| !own.signing.is_empty());
+    let parent = resource::apex(&wildcard);
+    let own = usable(parent, parent).filter(|own| !own.signing.is_empty());
     let found = own.filter(|_| found.signing.is_empty()).unwrap_or(found);
-    Some((above.to_owned(), found))
+    Some((parent.to_owned(), found))
 }
 
 /// Returns the signing domain and keys for a DSN: the author's domain, or the nearest ancestor with
@@ -280,8 +282,8 @@ fn keys_for_dsn<'k>(
                 (may_sign && !found.signing.is_empty()).then_some(found)
             })
     };
-    let mut above = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
-    above.find_map(|domain| {
+    let mut parent = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
+    parent.find_map(|domain| {
         let found = usable(domain).or_else(|| usable(&format!("*.{domain}")))?;
         Some((domain.to_owned(), found))
     })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::SigningResult;
 
 /// Builds one DKIM-Signature field per key. A key that fails is logged and skipped.
-pub(super) fn fields(
+pub(super) fn signature_fields(
     domain: &str,
     keys: &[SigningKey],
     header: &SignedFields,

@@ -6,20 +6,20 @@ use rcgen::{KeyPair, PKCS_ED25519, PKCS_RSA_SHA256};
 use super::header::HeaderScanner;
 use super::*;
 
-fn key(selector: &str, algorithm: &'static rcgen::SignatureAlgorithm) -> SigningKey {
+fn generate_key(selector: &str, algorithm: &'static rcgen::SignatureAlgorithm) -> SigningKey {
     let made = KeyPair::generate_for(algorithm).unwrap();
     SigningKey::from_pem(selector, made.serialize_pem().as_bytes()).unwrap()
 }
 
-fn none() -> watch::Receiver<Arc<SigningKeys>> {
+fn no_keys() -> watch::Receiver<Arc<SigningKeys>> {
     watch::channel(Arc::default()).1
 }
 
 #[test]
 fn items_of_a_message_share_a_signature_while_referenced() {
-    let signatures = Signatures::new(none());
+    let signatures = SignatureCache::new(no_keys());
     let id = |n| Ulid::from_parts(1, n);
-    let of = |tenant: &str, has_principal| v1::Handout {
+    let handout_for = |tenant: &str, has_principal| v1::Handout {
         message: Some(v1::HandoutMessage {
             tenant: tenant.into(),
             has_principal,
@@ -27,38 +27,48 @@ fn items_of_a_message_share_a_signature_while_referenced() {
         }),
         ..Default::default()
     };
-    let ours = of("a", true);
+    let ours = handout_for("a", true);
     let first = signatures.slot_for(id(0), &ours);
     assert!(Arc::ptr_eq(&first, &signatures.slot_for(id(0), &ours)));
     assert!(!Arc::ptr_eq(&first, &signatures.slot_for(id(1), &ours)));
-    // Another tenant's keys, or none, sign for these items of the same message.
+    // Items of the same message with another tenant, or without an authenticated sender, must not
+    // share the signature.
     assert!(!Arc::ptr_eq(
         &first,
-        &signatures.slot_for(id(0), &of("b", true))
+        &signatures.slot_for(id(0), &handout_for("b", true))
     ));
     assert!(!Arc::ptr_eq(
         &first,
-        &signatures.slot_for(id(0), &of("a", false))
+        &signatures.slot_for(id(0), &handout_for("a", false))
     ));
     let old = Arc::downgrade(&first);
     drop(first);
     assert_eq!(old.strong_count(), 0);
     // Unreferenced signatures are eventually removed.
-    for n in 0..10 * SWEEP_THRESHOLD as u128 {
+    for n in 0..10 * PRUNE_THRESHOLD as u128 {
         drop(signatures.slot_for(id(n), &ours));
     }
-    assert!(signatures.held().messages.len() <= 2 * SWEEP_THRESHOLD);
+    assert!(signatures.table().messages.len() <= 2 * PRUNE_THRESHOLD);
 }
 
 #[test]
 fn key_algorithm_is_detected_and_bad_keys_give_advice() {
-    assert_eq!(key("a", &PKCS_RSA_SHA256).algorithm(), Algorithm::Rsa);
-    assert_eq!(key("b", &PKCS_ED25519).algorithm(), Algorithm::Ed25519);
+    assert_eq!(
+        generate_key("a", &PKCS_RSA_SHA256).algorithm(),
+        Algorithm::Rsa
+    );
+    assert_eq!(
+        generate_key("b", &PKCS_ED25519).algorithm(),
+        Algorithm::Ed25519
+    );
     let elliptic = KeyPair::generate().unwrap().serialize_pem();
     let error = SigningKey::from_pem("c", elliptic.as_bytes()).unwrap_err();
     assert!(error.to_string().contains("openssl genpkey"), "{error}");
     assert!(SigningKey::from_pem("c", b"no key").is_err());
-    assert_eq!(format!("{:?}", key("d", &PKCS_ED25519)), "d (ed25519)");
+    assert_eq!(
+        format!("{:?}", generate_key("d", &PKCS_ED25519)),
+        "d (ed25519)"
+    );
 }
 
 #[test]
@@ -68,9 +78,12 @@ fn signature_has_domain_selector_and_signed_fields() {
     let (header, body) = scan.push(Bytes::from_static(message)).unwrap().unwrap();
     let mut hash = auth::dkim::sign::BodyHasher::default();
     hash.update(&body);
-    let keys = [key("r", &PKCS_RSA_SHA256), key("e", &PKCS_ED25519)];
+    let keys = [
+        generate_key("r", &PKCS_RSA_SHA256),
+        generate_key("e", &PKCS_ED25519),
+    ];
     let domain = header.author_domain().unwrap();
-    let signed = sign::fields(
+    let signed = sign::signature_fields(
         &domain,
         &keys,
         &SignedFields::select(header.fields(), &[], &[]).unwrap(),

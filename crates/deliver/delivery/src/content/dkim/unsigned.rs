@@ -20,7 +20,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// The value of the metric's label.
+    /// Returns the `reason` label for the unsigned messages metric.
     fn label(self) -> &'static str {
         match self {
             Reason::Header => "header",

@@ -3,7 +3,8 @@
 
 use message::{Mailbox, author};
 
-/// A longer name is dropped: with an address it might not fit in a line of 998 bytes.
+/// Maximum display name length in bytes. A longer name is dropped, because together with an address
+/// it might exceed the 998-byte line limit.
 const NAME_BYTES_MAX: usize = 700;
 
 /// One entry of a From field.
@@ -19,35 +20,35 @@ impl Author {
         own.is_some_and(|own| own.to_string().eq_ignore_ascii_case(address))
     }
 
-    /// `Name <address>`; `None` without a valid address.
+    /// Formats the entry as `Name <address>`. Returns `None` if it has no valid address.
     pub(super) fn mailbox(&self) -> Option<Vec<u8>> {
         Some(mailbox(&self.name, &self.address.as_ref()?.to_string()))
     }
 }
 
-/// `Name <address>`, for a valid display name.
+/// Formats `Name <address>`. `name` must be a valid display name or empty.
 pub(super) fn mailbox(name: &[u8], address: &str) -> Vec<u8> {
     let space = if name.is_empty() { "" } else { " " };
     [name, format!("{space}<{address}>").as_bytes()].concat()
 }
 
-/// The entries of a field's value that have a name or an address.
+/// Parses a From field's value into the entries that have a name or an address.
 pub(super) fn parse(value: &[u8]) -> Vec<Author> {
     let read = |entry: &[u8]| {
         let addresses = author::from_addresses(&[&b"From:"[..], entry].concat());
         Author {
-            name: phrase(&display_name(entry)),
+            name: format_display_name(&display_name(entry)),
             address: addresses.into_iter().flatten().last(),
         }
     };
-    let all = entries(value).into_iter().map(read);
+    let all = split_entries(value).into_iter().map(read);
     all.filter(|one| one.address.is_some() || !one.name.is_empty())
         .collect()
 }
 
 /// Splits a list after each address. A comma before the address belongs to the name, as in
 /// `Shop, Inc. <a@shop.example>`.
-fn entries(value: &[u8]) -> Vec<&[u8]> {
+fn split_entries(value: &[u8]) -> Vec<&[u8]> {
     let (mut all, mut start) = (Vec::new(), 0);
     let (mut is_escaped, mut is_quoted, mut comments, mut has_address) = (false, false, 0, false);
     for (at, byte) in value.iter().enumerate() {
@@ -103,7 +104,7 @@ fn unquoted(text: &[u8]) -> Vec<u8> {
 
 /// Writes a name on one line, in quotes where it needs them. Encoded words stay outside of quotes,
 /// where readers decode them (RFC 2047 section 5).
-fn phrase(name: &[u8]) -> Vec<u8> {
+fn format_display_name(name: &[u8]) -> Vec<u8> {
     let is_encoded = |word: &[u8]| word.starts_with(b"=?") && word.ends_with(b"?=");
     let is_special = |byte: &u8| b"()<>[]:;@\\,\"".contains(byte);
     let words = name.split(|byte| *byte == b' ' || byte.is_ascii_control());

@@ -1,9 +1,10 @@
-//! Changes that a smart host needs in a message's header. Pure.
+//! Edits a message's header as a smart host requires. Performs no I/O.
 //!
-//! Some hosts take mail only from the address of our account: it replaces the author in From, and
-//! the author moves to Reply-To. Some take only one DKIM-Signature.
+//! Some hosts accept mail only from our account's address. That address then replaces the author in
+//! From, and the author moves to Reply-To. Some hosts accept only one DKIM-Signature field.
 //!
-//! The signer and the [`Editor`] both call [`HeaderEdit::apply`], so they get the same header.
+//! The DKIM signer and the [`HeaderEditor`] both call [`HeaderEdit::apply`], so they get the same
+//! header.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
 
 const SIGNATURE: &[u8] = b"DKIM-Signature";
 
-/// What to change for one host.
+/// The header changes that one smart host requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct HeaderEdit {
     /// The address that From must have.
@@ -60,17 +61,17 @@ impl HeaderEdit {
     }
 }
 
-/// Applies an edit to a message that comes in pieces.
+/// Applies a header edit to a message that is streamed in chunks.
 #[derive(Debug)]
-pub(crate) struct Editor {
+pub(crate) struct HeaderEditor {
     edit: HeaderEdit,
     /// The header bytes buffered so far. `None` once the header has been emitted.
     buffer: Option<BytesMut>,
 }
 
-impl Editor {
-    pub(crate) fn new(edit: HeaderEdit) -> Editor {
-        Editor {
+impl HeaderEditor {
+    pub(crate) fn new(edit: HeaderEdit) -> HeaderEditor {
+        HeaderEditor {
             buffer: edit.is_needed().then(BytesMut::new),
             edit,
         }
@@ -82,11 +83,11 @@ impl Editor {
     }
 
     /// Processes the next chunk and returns the bytes to send.
-    pub(crate) fn push(&mut self, piece: Bytes, last: bool) -> Bytes {
+    pub(crate) fn push(&mut self, chunk: Bytes, last: bool) -> Bytes {
         let Some(mut buffer) = self.buffer.take() else {
-            return piece;
+            return chunk;
         };
-        buffer.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
         let Some(end) = memchr::memmem::find(&buffer, b"\r\n\r\n") else {
             if !last && buffer.len() <= HEADER_SEARCH_BYTES {
                 self.buffer = Some(buffer);
@@ -101,7 +102,8 @@ impl Editor {
     }
 }
 
-/// The fields that replace From; `None` if the message is from `address` alone already.
+/// Returns the From and Reply-To fields that replace the original From. Returns `None` if `address`
+/// is already the only author.
 fn new_from(fields: &[Field], address: &str) -> Option<Vec<u8>> {
     let count = |name: &[u8]| fields.iter().filter(|field| field.is(name)).count();
     let from = fields.iter().find(|field| field.is(b"From"));
@@ -143,8 +145,8 @@ fn keep_one_signature(fields: &mut Vec<Field>) {
     let domain = from.and_then(|from| author::domains(from.value).into_iter().flatten().next());
     let domain = format!(".{}", domain.unwrap_or_default());
     let rank = |field: Field| {
-        let is_aligned = domain.ends_with(&format!(".{}", tag(field, "d")));
-        (!is_aligned, tag(field, "a") != "rsa-sha256")
+        let is_aligned = domain.ends_with(&format!(".{}", dkim_tag(field, "d")));
+        (!is_aligned, dkim_tag(field, "a") != "rsa-sha256")
     };
     let signatures = (0..fields.len()).filter(|n| fields[*n].is(SIGNATURE));
     let best = signatures.min_by_key(|n| rank(fields[*n]));
@@ -152,8 +154,9 @@ fn keep_one_signature(fields: &mut Vec<Field>) {
     fields.retain(|field| positions.next() == best || !field.is(SIGNATURE));
 }
 
-/// The value of a signature's tag in lower case; empty if there is none.
-fn tag(field: Field, name: &str) -> String {
+/// Returns the lower-case value of a tag in a DKIM-Signature field, or an empty string if the tag
+/// is missing.
+fn dkim_tag(field: Field, name: &str) -> String {
     let text = String::from_utf8_lossy(field.value);
     let mut tags = text.split(';').filter_map(|tag| tag.split_once('='));
     let found = tags.find(|(key, _)| key.trim() == name);

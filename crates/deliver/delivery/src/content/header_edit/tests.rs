@@ -1,8 +1,8 @@
-//! Header edits, on messages that come in pieces of any size.
+//! Tests header edits on messages streamed in chunks of various sizes.
 
 use super::*;
 
-fn as_relay() -> HeaderEdit {
+fn replace_sender_edit() -> HeaderEdit {
     HeaderEdit {
         sender: Some("relay@shop.example".into()),
         single_signature: false,
@@ -13,7 +13,7 @@ fn assert_edit(edit: &HeaderEdit, before: &str, after: &str) {
     let body = "\r\n\r\nFrom: me\r\nDKIM-Signature: x\r\n\r\nx\r\n";
     let message = format!("{before}{body}");
     for size in [1, 7, 1000] {
-        let mut editor = Editor::new(edit.clone());
+        let mut editor = HeaderEditor::new(edit.clone());
         let mut pieces = message.as_bytes().chunks(size).peekable();
         let mut sent = Vec::new();
         while let Some(piece) = pieces.next() {
@@ -48,7 +48,7 @@ fn the_name_is_kept_and_written_in_valid_syntax() {
         (long.as_str(), ""),
     ] {
         let after = format!("From: {name}<relay@shop.example>\r\nReply-To: {name}<a@x.example>");
-        assert_edit(&as_relay(), &format!("From: {from}"), &after);
+        assert_edit(&replace_sender_edit(), &format!("From: {from}"), &after);
     }
 }
 
@@ -63,7 +63,7 @@ fn reply_to_is_written_only_with_an_address() {
         ("", ""),
     ] {
         let after = format!("From: {name}<relay@shop.example>");
-        assert_edit(&as_relay(), &format!("From: {from}"), &after);
+        assert_edit(&replace_sender_edit(), &format!("From: {from}"), &after);
     }
 }
 
@@ -86,10 +86,13 @@ fn from_is_replaced_with_account_address() {
         ("Subject: s", "Subject: s\r\nFrom: <relay@shop.example>"),
         (signed, signed),
     ] {
-        assert_edit(&as_relay(), before, after);
+        assert_edit(&replace_sender_edit(), before, after);
     }
     let text = Bytes::from_static(b"no header\r\n");
-    assert_eq!(Editor::new(as_relay()).push(text.clone(), true), text);
+    assert_eq!(
+        HeaderEditor::new(replace_sender_edit()).push(text.clone(), true),
+        text
+    );
 }
 
 #[test]

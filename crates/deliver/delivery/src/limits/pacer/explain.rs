@@ -11,16 +11,17 @@ use tls_policy::TlsRequirement;
 use crate::clock::now;
 use crate::limits::{Flow, Limits, Provider, Rules};
 use crate::live_config::LiveConfig;
-use crate::route::lookup::Lookup;
+use crate::route::lookup::SiteResolver;
 use crate::route::next_hop::NextHopQueue;
 use crate::route::next_hops::NextHops;
 use crate::route::resolve::RouteKey;
 use crate::route::site::{Site, SiteCache};
 
-/// Timeout for the MX and TLS policy lookup. Shorter than the allocator's timeout for this node.
+/// Timeout for the MX and TLS policy lookup for `postroad why`. Shorter than the time that the
+/// queue waits for this node's response.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum bytes of destinations per explanation. `LANES_MAX` limits the parked lanes scanned per
-/// flow.
+/// Maximum total bytes of destination names in one `postroad why` response. `LANES_MAX` limits how
+/// many paused queue lanes are scanned per tenant and provider.
 const DESTINATION_BYTES_MAX: usize = 1 << 20;
 const LANES_MAX: usize = 100_000;
 
@@ -30,10 +31,10 @@ pub(super) struct Explainer {
     pub(super) limits: Arc<Limits>,
     pub(super) next_hops: Arc<NextHops>,
     pub(super) sites: Arc<SiteCache>,
-    pub(super) lookup: Arc<Lookup>,
+    pub(super) lookup: Arc<SiteResolver>,
 }
 
-pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
+pub(super) async fn explain(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
     let request = question.request.unwrap_or_default();
     if request.names {
         let catalog = node.configured.catalog.borrow().clone();
@@ -47,12 +48,12 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
     let via = route(&node, &request).await;
     let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
     let mut next_hops = node.next_hops.all();
-    next_hops.retain(|next_hop| next_hop.provider.key == provider.key);
+    next_hops.retain(|next_hop| next_hop.provider.provider_key == provider.provider_key);
     // Two entries for one smart host have the same provider, but each has its own limits and mail.
-    let has_other_entry = !via.is_by_mx() && next_hops.iter().any(|one| one.via != via);
-    next_hops.retain(|next_hop| !has_other_entry || next_hop.via == via);
-    let own = next_hops.iter().filter(|next_hop| next_hop.via == via);
-    // An outage at another site of the provider does not delay this mail.
+    let has_other_entry = !via.is_by_mx() && next_hops.iter().any(|one| one.route != via);
+    next_hops.retain(|next_hop| !has_other_entry || next_hop.route == via);
+    let own = next_hops.iter().filter(|next_hop| next_hop.route == via);
+    // Ignore outages of the provider's other sets of MX hosts, since they do not delay this mail.
     let is_shared = |one: &v1::Constraint| one.kind() > v1::ConstraintKind::HostsDown;
     let shared = next_hops
         .iter()
@@ -65,8 +66,8 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         })
         .chain(shared);
     let mail = (&*request.destination, &*request.tenant, &*request.class);
-    let everybody = node.limits.all_providers();
-    let wide = everybody
+    let all_providers = node.limits.all_providers();
+    let wide = all_providers
         .flows()
         .into_iter()
         .filter(|flow| flow_matches(flow, mail) && flow.has_parked_for(mail.0));
@@ -87,10 +88,13 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         id: question.id,
         node: node.configured.config.name.clone(),
         provider: provider.name().to_owned(),
-        hosts: hosts(&via),
+        hosts: describe_hosts(&via),
         limits,
         binding: binding.min_by_key(|constraint| constraint.kind),
-        connections: next_hops.iter().map(|next_hop| next_hop.open()).sum(),
+        connections: next_hops
+            .iter()
+            .map(|next_hop| next_hop.open_connections())
+            .sum(),
         in_hand: flows.iter().map(|flow| flow.items() as u32).sum(),
         accepted: provider.recently_accepted(now),
         destinations,
@@ -106,7 +110,7 @@ fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
         tenants: Vec::from_iter(names.tenants),
         classes: Vec::from_iter(names.classes),
         providers: providers.map(|one| one.name.to_string()).collect(),
-        first_hosts: Vec::from_iter(names.first_hosts),
+        first_hosts: Vec::from_iter(names.primary_hosts),
         standby_hosts: Vec::from_iter(names.standby_hosts),
         uses_mx: catalog.outbound_uses_mx(Some(tenant).filter(|name| !name.is_empty())),
     }
@@ -146,13 +150,13 @@ async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
         let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*request.tenant);
         let own = (node.next_hops).matching(|via| via.smart_hosts().iter().any(is_own));
         if let Some(next_hop) = own.iter().find(|one| one.has_seen(&request.destination)) {
-            return next_hop.via.clone();
+            return next_hop.route.clone();
         }
     }
     let RouteKey::Mx(domain) = &via else {
         return via;
     };
-    if crate::route::literal(domain).is_some() {
+    if crate::route::parse_address_literal(domain).is_some() {
         return via;
     }
     let site = match tokio::time::timeout(LOOKUP_TIMEOUT, node.lookup.resolve_site(domain)).await {
@@ -163,10 +167,10 @@ async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
 }
 
 /// Lists a route's hosts, each with its TLS policy requirement.
-fn hosts(via: &RouteKey) -> Vec<String> {
+fn describe_hosts(via: &RouteKey) -> Vec<String> {
     let mut hosts = via.hosts();
     if let RouteKey::Site(site) = via {
-        let each = hosts.iter_mut().zip(&site.demands);
+        let each = hosts.iter_mut().zip(&site.tls_requirements);
         for (host, demand) in each.filter(|(_, demand)| **demand != TlsRequirement::Nothing) {
             *host = format!("{host} [{demand}]");
         }
@@ -186,10 +190,10 @@ fn destinations(
         .flat_map(|one| one.destinations())
         .collect();
     if let RouteKey::Site(own) = via {
-        let is_its = |site: &Site| {
+        let is_same_provider = |site: &Site| {
             site.hosts == own.hosts || own.provider.is_some() && site.provider == own.provider
         };
-        all.extend(sites.destinations(is_its));
+        all.extend(sites.destinations(is_same_provider));
     }
     all.extend(
         flows
@@ -220,7 +224,7 @@ mod tests {
         };
         let all = ["a.test", "b.test", "c.test"].map(host).into();
         let site = Site {
-            demands: vec![
+            tls_requirements: vec![
                 TlsRequirement::Certificate,
                 TlsRequirement::Nothing,
                 TlsRequirement::Unknown,
@@ -232,6 +236,6 @@ mod tests {
             "b.test",
             "c.test [DANE: TLSA lookup failed]",
         ];
-        assert_eq!(hosts(&RouteKey::Site(Arc::new(site))), expected);
+        assert_eq!(describe_hosts(&RouteKey::Site(Arc::new(site))), expected);
     }
 }

@@ -16,7 +16,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Gauge values for one provider. Accounts at the same smart host are summed.
 #[derive(Default)]
 struct ProviderStats {
-    binding: Option<v1::Constraint>,
+    binding_constraint: Option<v1::Constraint>,
     down: Option<v1::Constraint>,
     connections: u32,
     waiting: u64,
@@ -25,13 +25,13 @@ struct ProviderStats {
 
 impl ProviderStats {
     fn add_constraint(&mut self, constraint: Option<v1::Constraint>) {
-        let all = self.binding.take().into_iter().chain(constraint);
-        self.binding = all.min_by_key(|constraint| constraint.kind);
+        let all = self.binding_constraint.take().into_iter().chain(constraint);
+        self.binding_constraint = all.min_by_key(|constraint| constraint.kind);
     }
 
     /// Estimates the seconds until the backlog is empty. Infinite if no rate is known.
     fn drain_seconds(&self, nodes: u32) -> f64 {
-        let binding = self.binding.clone().unwrap_or_default();
+        let binding = self.binding_constraint.clone().unwrap_or_default();
         let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
         let per_second = match binding.per_hour {
             0 => measured,
@@ -83,8 +83,8 @@ impl Gauges {
         {
             all.insert(name, ProviderStats::default());
         }
-        for (name, figures) in all {
-            let binding = figures.binding.as_ref();
+        for (name, stats) in all {
+            let binding = stats.binding_constraint.as_ref();
             let (old, new) = (before.get(&name).cloned().flatten(), binding.map(labels));
             let old = old.filter(|old| Some(old) != new.as_ref());
             for (series, value) in [(old, 0.0), (new.clone(), 1.0)] {
@@ -95,15 +95,15 @@ impl Gauges {
                 metrics::gauge!("postroad_provider_constraint_source", "provider" => name.clone(), "set_by" => set_by).set(value);
             }
             let left = binding.map_or(0.0, |one| one.left_ms as f64 / 1000.0);
-            let drain = figures.drain_seconds(limits.nodes());
+            let drain = stats.drain_seconds(limits.nodes());
             metrics::gauge!("postroad_provider_constraint_remaining_seconds", "provider" => name.clone()).set(left);
             metrics::gauge!("postroad_provider_drain_seconds", "provider" => name.clone())
                 .set(drain);
             metrics::gauge!("postroad_provider_connections", "provider" => name.clone())
-                .set(figures.connections);
+                .set(stats.connections);
             metrics::gauge!("postroad_provider_waiting_items", "provider" => name.clone())
-                .set(figures.waiting as f64);
-            if new.is_some() || figures.connections > 0 || figures.waiting > 0 {
+                .set(stats.waiting as f64);
+            if new.is_some() || stats.connections > 0 || stats.waiting > 0 {
                 self.exported.insert(name, new);
             }
         }
@@ -119,29 +119,34 @@ fn provider_stats(
     let mut all: BTreeMap<String, ProviderStats> = BTreeMap::new();
     let providers = limits.named_providers();
     for provider in &providers {
-        let figures = all.entry(provider.name().to_owned()).or_default();
-        let in_hand: usize = provider.flows().iter().map(|flow| flow.items()).sum();
-        figures.waiting += provider.backlog(now) + in_hand as u64;
-        figures.accepted += provider.recently_accepted(now);
-        figures.add_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
+        let stats = all.entry(provider.name().to_owned()).or_default();
+        let leased: usize = provider.flows().iter().map(|flow| flow.items()).sum();
+        stats.waiting += provider.backlog(now) + leased as u64;
+        stats.accepted += provider.recently_accepted(now);
+        stats.add_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
     }
     if providers.is_empty() {
         return all;
     }
-    for next_hop in active.all().iter().filter(|one| one.provider.is_named) {
-        if let Some(figures) = all.get_mut(next_hop.provider.name()) {
-            figures.connections += next_hop.open();
+    for next_hop in active
+        .all()
+        .iter()
+        .filter(|one| one.provider.has_own_metrics)
+    {
+        if let Some(stats) = all.get_mut(next_hop.provider.name()) {
+            stats.connections += next_hop.open_connections();
             let is_down = |one: &v1::Constraint| one.kind() == Kind::HostsDown;
             match next_hop.limiting_constraint(now) {
-                Some(down) if is_down(&down) => figures.down = Some(down),
-                binding => figures.add_constraint(binding),
+                Some(down) if is_down(&down) => stats.down = Some(down),
+                binding => stats.add_constraint(binding),
             }
         }
     }
-    // A site that is down does not constrain a provider whose other sites accept mail.
-    for figures in all.values_mut().filter(|one| one.accepted == 0) {
-        let down = figures.down.take();
-        figures.add_constraint(down);
+    // Report hosts that are down as the provider's constraint only if none of its hosts recently
+    // accepted mail.
+    for stats in all.values_mut().filter(|one| one.accepted == 0) {
+        let down = stats.down.take();
+        stats.add_constraint(down);
     }
     all
 }

@@ -1,4 +1,5 @@
-//! Maintains the Share stream to the control group's current leader.
+//! Maintains the Share RPC stream to the control group's leader, which allocates cluster-wide
+//! limits among delivery nodes.
 
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;
 
-/// The sequence of the empty report that opens a stream.
-pub(super) const FIRST_REPORT: u64 = 1;
-/// Delay between connection attempts. `UNSUPPORTED_RETRY_AFTER` applies to queue nodes without an
-/// allocator.
+/// Sequence number of the empty demand report that opens a Share stream.
+pub(super) const FIRST_REPORT_SEQUENCE: u64 = 1;
+/// Delay between connection attempts. `UNSUPPORTED_RETRY_AFTER` applies to queue nodes too old to
+/// allocate cluster-wide limits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const UNSUPPORTED_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Maximum retry delay while no queue node responds.
@@ -20,28 +21,33 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum LinkEvent {
-    Up(Stream),
+    Up(ShareStream),
     Answer(Box<v1::ShareAnswer>),
     Down,
-    /// The leader's version has no allocator.
+    /// The leader runs a version that cannot allocate cluster-wide limits.
     Unsupported,
 }
 
-/// The sending side. Dropping it ends the stream.
-pub(super) struct Stream {
+/// The sending half of a Share stream to the control group's leader. Dropping it ends the stream.
+pub(super) struct ShareStream {
     reports: mpsc::Sender<v1::ShareReport>,
     _ends: DropGuard,
 }
 
-impl Stream {
-    /// Sends a report. Returns `false` if the stream is broken or the leader is not reading.
+impl ShareStream {
+    /// Sends a demand report to the leader. Returns `false` if the stream is broken or the leader
+    /// is not reading.
     pub(super) fn send(&self, report: v1::ShareReport) -> bool {
         self.reports.try_send(report).is_ok()
     }
 }
 
 /// Keeps a stream to the leader open, reconnecting as needed.
-pub(super) async fn follow(queue: QueueClient, node: String, events: mpsc::Sender<LinkEvent>) {
+pub(super) async fn maintain_stream(
+    queue: QueueClient,
+    node: String,
+    events: mpsc::Sender<LinkEvent>,
+) {
     let (mut turn, mut topology, mut was_up) = (0, queue.topology(), false);
     loop {
         let address = queue.control_candidate(turn);
@@ -93,10 +99,10 @@ async fn stream(
 ) -> Result<(), Code> {
     let first = v1::ShareReport {
         node: node.to_owned(),
-        sequence: FIRST_REPORT,
+        sequence: FIRST_REPORT_SEQUENCE,
         ..Default::default()
     };
-    let opened = queue.shares(address, first).await;
+    let opened = queue.open_share_stream(address, first).await;
     let (reports, mut answers) = opened.map_err(|status| status.code())?;
     let leads = |answer: &v1::ShareAnswer| answer.not_leader.is_none();
     let first = tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, answers.message()).await;
@@ -106,7 +112,9 @@ async fn stream(
     let mut answer = first.filter(leads).ok_or(Code::Unavailable)?;
     let ended = CancellationToken::new();
     let _ends = ended.clone().drop_guard();
-    let _ = events.send(LinkEvent::Up(Stream { reports, _ends })).await;
+    let _ = events
+        .send(LinkEvent::Up(ShareStream { reports, _ends }))
+        .await;
     let mut topology = queue.topology();
     // Watch the topology too, because a leader whose machine dies does not close its streams.
     let mut leader = topology
@@ -123,8 +131,8 @@ async fn stream(
                 },
                 Ok(()) = topology.changed() => {
                     let known = topology.borrow_and_update().leader_of_group(0).map(str::to_owned);
-                    let is_news = std::mem::replace(&mut leader, known) != leader;
-                    if is_news && leader.as_deref().is_some_and(|leader| leader != address) {
+                    let leader_changed = std::mem::replace(&mut leader, known) != leader;
+                    if leader_changed && leader.as_deref().is_some_and(|leader| leader != address) {
                         return Ok(());
                     }
                 }

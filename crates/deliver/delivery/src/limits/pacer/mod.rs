@@ -1,5 +1,8 @@
-//! The task that enforces cluster-wide limits on this node. It reports demand to the allocator,
-//! passes the granted shares to next hops, and parks or wakes mail as pauses and capacity change.
+//! The task that enforces cluster-wide rate and connection limits on this node.
+//!
+//! It reports demand to the allocator on the control group's leader and passes this node's granted
+//! share of each limit to the next hops. It also pauses and resumes queue lanes as pauses and
+//! capacity change.
 
 mod explain;
 mod gauges;
@@ -17,68 +20,71 @@ use tokio::task::JoinSet;
 
 use crate::clock::now;
 use crate::limits::Limits;
-use crate::limits::connections::Connections;
+use crate::limits::connections::ConnectionLimiter;
 use crate::limits::parking::Parking;
 use crate::live_config::LiveConfig;
 use crate::route::dispatch::Dispatcher;
-use crate::route::lookup::Lookup;
+use crate::route::lookup::SiteResolver;
 use crate::route::next_hop::NextHopQueue;
 use crate::route::next_hops::NextHops;
 use crate::route::site::SiteCache;
 use explain::Explainer;
 use gauges::Gauges;
-use link::{LinkEvent, Stream};
+use link::{LinkEvent, ShareStream};
 
-/// Interval for renewing rate-limit shares and maintaining next hops.
-const TICK: Duration = Duration::from_millis(250);
-/// Minimum time between reports while messages need permits. The next constants give the gap if
-/// only connections are limited, and the increments per site and node.
+/// Interval for renewing this node's shares of cluster-wide limits and for maintaining next hops.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between demand reports to the allocator while a message rate limit applies.
+/// `REPORT_GAP_UNMETERED` applies if only connections are limited. `REPORT_GAP_PER_SITE` and
+/// `REPORT_GAP_PER_NODE` are added per reported next hop and per delivery node.
 const REPORT_GAP: Duration = Duration::from_millis(1);
 const REPORT_GAP_UNMETERED: Duration = Duration::from_millis(10);
 const REPORT_GAP_PER_SITE: Duration = Duration::from_micros(20);
 const REPORT_GAP_PER_NODE: Duration = Duration::from_micros(100);
-/// Maximum unanswered reports.
+/// Maximum demand reports awaiting the allocator's response. Beyond this, the stream is treated as
+/// broken.
 const UNANSWERED_MAX: usize = 4_096;
-/// The stream ID used with a local allocator.
+/// The stream ID under which this node reports to its own in-process limit allocator.
 const LOCAL_STREAM_ID: pacing::StreamId = 1;
 
-enum Link {
+enum AllocatorLink {
     Down,
-    Up(Stream),
-    /// The queue nodes are too old to run the allocator, so this node allocates its own part of
-    /// each limit.
+    Up(ShareStream),
+    /// The queue nodes are too old to allocate cluster-wide limits, so this node runs its own
+    /// allocator on an equal part of each limit. Holds that allocator and when it must next run.
     Local(Box<Allocator>, Option<Instant>),
 }
 
 /// The node components that the pacer task uses.
-pub(crate) struct Parts {
+pub(crate) struct PacerContext {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) queue: QueueClient,
     pub(crate) limits: Arc<Limits>,
     pub(crate) next_hops: Arc<NextHops>,
     pub(crate) sites: Arc<SiteCache>,
-    pub(crate) lookup: Arc<Lookup>,
+    pub(crate) lookup: Arc<SiteResolver>,
     pub(crate) parking: Arc<Parking>,
-    pub(crate) connections: Arc<Connections>,
+    pub(crate) connections: Arc<ConnectionLimiter>,
     pub(crate) dispatcher: Arc<Dispatcher>,
 }
 
 struct Pacer {
-    parts: Arc<Parts>,
-    link: Link,
-    /// Sequence number of the last report. `last_response` is the number of the last response.
+    parts: Arc<PacerContext>,
+    link: AllocatorLink,
+    /// Sequence number of the last demand report sent to the allocator. `last_response` is the
+    /// number of the allocator's last response.
     sequence: u64,
     last_response: u64,
-    /// Send times of the reports that may still be answered.
+    /// Sequence numbers and send times of the demand reports that the allocator may still answer.
     sent: VecDeque<(u64, Instant)>,
-    /// When the oldest unanswered report with sites was sent.
+    /// When the oldest unanswered demand report that lists a next hop was sent.
     unanswered_since: Option<Instant>,
-    /// The next hops in the last report, by site ID.
+    /// The next hops in the last demand report, keyed by their ID in that report.
     sites: HashMap<u64, Arc<NextHopQueue>>,
-    remembered: Vec<v1::Throttle>,
+    throttles_to_resend: Vec<v1::Throttle>,
     explanation_tasks: JoinSet<v1::NodeExplanation>,
     explanations_ready: Vec<v1::NodeExplanation>,
-    /// The earliest time for the next report. `needs_report` is set if one is needed.
+    /// The earliest time to send the next demand report. `needs_report` is set if one is needed.
     next_report_at: Instant,
     needs_report: bool,
     /// Set to true once this node has received the list of pauses.
@@ -86,21 +92,21 @@ struct Pacer {
 }
 
 /// Runs the pacer until the future is dropped.
-pub(crate) async fn run(parts: Arc<Parts>, pauses_received: watch::Sender<bool>) {
+pub(crate) async fn run(parts: Arc<PacerContext>, pauses_received: watch::Sender<bool>) {
     let (to, mut link_events) = mpsc::channel(1);
     let name = parts.configured.config.name.clone();
     // Dropping the set aborts the stream task.
     let mut following = JoinSet::new();
-    following.spawn(link::follow(parts.queue.clone(), name, to));
+    following.spawn(link::maintain_stream(parts.queue.clone(), name, to));
     let mut pacer = Pacer {
         parts: parts.clone(),
-        link: Link::Down,
+        link: AllocatorLink::Down,
         sequence: 0,
         last_response: 0,
         sent: VecDeque::new(),
         unanswered_since: None,
         sites: HashMap::new(),
-        remembered: Vec::new(),
+        throttles_to_resend: Vec::new(),
         explanation_tasks: JoinSet::new(),
         explanations_ready: Vec::new(),
         next_report_at: now(),
@@ -108,10 +114,10 @@ pub(crate) async fn run(parts: Arc<Parts>, pauses_received: watch::Sender<bool>)
         pauses_received,
     };
     let mut gauges = Gauges::default();
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        let wake = pacer.wake();
+        let wake = pacer.next_wake();
         tokio::select! {
             Some(link_events) = link_events.recv() => pacer.handle_link_event(link_events),
             () = parts.limits.report_needed.notified(), if !pacer.needs_report => pacer.needs_report = true,
@@ -127,16 +133,16 @@ pub(crate) async fn run(parts: Arc<Parts>, pauses_received: watch::Sender<bool>)
             }
         }
         if pacer.needs_report && now() >= pacer.next_report_at {
-            pacer.report();
+            pacer.send_report();
         }
         pacer.allocate_locally();
     }
 }
 
 impl Pacer {
-    fn wake(&self) -> Option<Instant> {
+    fn next_wake(&self) -> Option<Instant> {
         let local = match &self.link {
-            Link::Local(_, wake) => *wake,
+            AllocatorLink::Local(_, wake) => *wake,
             _ => None,
         };
         local
@@ -147,10 +153,12 @@ impl Pacer {
 
     fn handle_link_event(&mut self, link_events: LinkEvent) {
         match (link_events, &self.link) {
-            (LinkEvent::Answer(answer), Link::Up(_)) => self.apply_response(*answer),
-            (LinkEvent::Up(stream), _) => self.switch_link(Link::Up(stream)),
-            (LinkEvent::Down, Link::Up(_) | Link::Local(..)) => self.switch_link(Link::Down),
-            (LinkEvent::Unsupported, Link::Down) => {
+            (LinkEvent::Answer(answer), AllocatorLink::Up(_)) => self.apply_response(*answer),
+            (LinkEvent::Up(stream), _) => self.switch_link(AllocatorLink::Up(stream)),
+            (LinkEvent::Down, AllocatorLink::Up(_) | AllocatorLink::Local(..)) => {
+                self.switch_link(AllocatorLink::Down)
+            }
+            (LinkEvent::Unsupported, AllocatorLink::Down) => {
                 tracing::info!(
                     "the queue nodes are too old to share limits out; this node keeps to its part of each limit"
                 );
@@ -164,29 +172,34 @@ impl Pacer {
     fn use_local_allocator(&mut self) {
         let mut allocator = Allocator::new(*self.pauses_received.borrow(), now());
         allocator.set_pauses(self.parts.limits.rules().listed_pauses());
-        self.switch_link(Link::Local(Box::new(allocator), None));
+        self.switch_link(AllocatorLink::Local(Box::new(allocator), None));
     }
 
     /// Switches to a new allocator, or none, and resets all per-stream state.
-    fn switch_link(&mut self, link: Link) {
-        self.sites.values().for_each(|next_hop| next_hop.detach());
-        // The stream was opened with an empty report.
-        (self.link, self.sequence, self.last_response) = (link, link::FIRST_REPORT, 0);
+    fn switch_link(&mut self, link: AllocatorLink) {
+        self.sites
+            .values()
+            .for_each(|next_hop| next_hop.detach_share());
+        // The stream was opened with an empty demand report, so numbering continues after that
+        // report.
+        (self.link, self.sequence, self.last_response) = (link, link::FIRST_REPORT_SEQUENCE, 0);
         self.sent.clear();
         self.explanation_tasks.abort_all();
         self.explanations_ready.clear();
-        self.remembered = self.parts.limits.rules().current_throttles(now());
+        self.throttles_to_resend = self.parts.limits.rules().current_throttles(now());
         (self.unanswered_since, self.needs_report) = (None, true);
     }
 
     fn tick(&mut self) {
         let (parts, now) = (self.parts.clone(), now());
         let rules = parts.limits.rules();
-        if rules.is_stale(now) {
-            parts.limits.change(|rules| rules.expire(now));
-            parts.next_hops.retry_after_unpause(rules.pauses());
+        if rules.has_expired_pauses(now) {
+            parts.limits.update_rules(|rules| rules.expire(now));
+            parts
+                .next_hops
+                .retry_after_unpause(rules.manual_pause_count());
         }
-        if matches!(self.link, Link::Up(_))
+        if matches!(self.link, AllocatorLink::Up(_))
             && self
                 .unanswered_since
                 .is_some_and(|since| now >= since + SHARE_LIFETIME)
@@ -194,13 +207,13 @@ impl Pacer {
             tracing::warn!(
                 "the control group's leader does not renew this node's shares of limits; limited mail waits"
             );
-            self.switch_link(Link::Down);
+            self.switch_link(AllocatorLink::Down);
         }
         parts.dispatcher.maintain(now);
         self.needs_report |= !self.sites.is_empty();
     }
 
-    fn report(&mut self) {
+    fn send_report(&mut self) {
         let now = now();
         self.needs_report = false;
         let had_sites = !std::mem::take(&mut self.sites).is_empty();
@@ -218,7 +231,7 @@ impl Pacer {
         };
         let gap = gap + REPORT_GAP_PER_NODE * self.parts.limits.nodes();
         self.next_report_at = now + gap + REPORT_GAP_PER_SITE * sites.len() as u32;
-        if matches!(self.link, Link::Down) {
+        if matches!(self.link, AllocatorLink::Down) {
             return;
         }
         let report = v1::ShareReport {
@@ -226,14 +239,15 @@ impl Pacer {
             sequence: self.sequence + 1,
             seen: self.last_response,
             signals: self.parts.limits.take_signals(),
-            remembered: std::mem::take(&mut self.remembered),
-            // Send one at a time, since each may be a megabyte.
+            remembered: std::mem::take(&mut self.throttles_to_resend),
+            // Send one `postroad why` explanation per report, since each may be a megabyte.
             explanations: self.explanations_ready.pop().into_iter().collect(),
             sites,
         };
         self.needs_report = !self.explanations_ready.is_empty();
-        let says = report.signals.len() + report.remembered.len() + report.explanations.len();
-        if report.sites.is_empty() && !had_sites && says == 0 && self.last_response > 0 {
+        let extra_count =
+            report.signals.len() + report.remembered.len() + report.explanations.len();
+        if report.sites.is_empty() && !had_sites && extra_count == 0 && self.last_response > 0 {
             return;
         }
         self.sequence += 1;
@@ -241,8 +255,8 @@ impl Pacer {
         self.unanswered_since =
             (!report.sites.is_empty()).then(|| self.unanswered_since.unwrap_or(now));
         let is_sent = match &mut self.link {
-            Link::Up(stream) => self.sent.len() <= UNANSWERED_MAX && stream.send(report),
-            Link::Local(allocator, wake) => {
+            AllocatorLink::Up(stream) => self.sent.len() <= UNANSWERED_MAX && stream.send(report),
+            AllocatorLink::Local(allocator, wake) => {
                 allocator.report(
                     LOCAL_STREAM_ID,
                     divide_limits(report, self.parts.limits.nodes()),
@@ -251,23 +265,23 @@ impl Pacer {
                 *wake = Some(now);
                 true
             }
-            Link::Down => true,
+            AllocatorLink::Down => true,
         };
         // Reports are incremental, so a lost one requires a new stream.
         if !is_sent {
-            self.switch_link(Link::Down);
+            self.switch_link(AllocatorLink::Down);
         }
     }
 
     fn allocate_locally(&mut self) {
         let now = now();
-        let Link::Local(allocator, wake) = &mut self.link else {
+        let AllocatorLink::Local(allocator, wake) = &mut self.link else {
             return;
         };
         if wake.is_some_and(|wake| now >= wake) {
             let out = allocator.run(true, now);
-            *wake = out.wake;
-            if !out.expired.is_empty() {
+            *wake = out.next_run_at;
+            if !out.expired_streams.is_empty() {
                 return self.use_local_allocator();
             }
             out.answers
@@ -281,10 +295,10 @@ impl Pacer {
         self.last_response = answer.number;
         if let Some(restrictions) = answer.restrictions {
             let unix_ms = util::clock::unix_ms();
-            let pauses = parts.limits.rules().pauses();
+            let pauses = parts.limits.rules().manual_pause_count();
             parts
                 .limits
-                .change(|rules| rules.apply_restrictions(restrictions, now, unix_ms));
+                .update_rules(|rules| rules.apply_restrictions(restrictions, now, unix_ms));
             parts.next_hops.retry_after_unpause(pauses);
             parts.dispatcher.maintain(now);
             self.pauses_received.send_replace(true);
@@ -298,7 +312,7 @@ impl Pacer {
                 lookup: parts.lookup.clone(),
             };
             self.explanation_tasks
-                .spawn(explain::answer(explainer, question));
+                .spawn(explain::explain(explainer, question));
         }
         while self
             .sent
@@ -315,14 +329,15 @@ impl Pacer {
         self.unanswered_since = None;
         for share in answer.sites {
             if let Some(next_hop) = self.sites.get(&share.site) {
-                next_hop.apply(share, *sent, now);
+                next_hop.apply_share(share, *sent, now);
                 (0..next_hop.wake_connections(now)).for_each(|_| parts.connections.start(next_hop));
             }
         }
     }
 }
 
-/// Scales a report's limits to one node's part. Each node keeps at least one connection.
+/// Divides the cluster-wide limits in a demand report by the number of nodes. Each node keeps at
+/// least one connection.
 fn divide_limits(mut report: v1::ShareReport, nodes: u32) -> v1::ShareReport {
     for site in report.sites.iter_mut().filter(|_| nodes > 1) {
         let of_tenants = site.flows.iter_mut().filter_map(|flow| flow.limit.as_mut());

@@ -37,8 +37,8 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024;
 const COMPACT_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// The file is compacted when it is this many times larger than its live records.
 const COMPACT_RATIO: u64 = 4;
-/// `remove_item` records are buffered up to this size until the next write. Losing one only settles
-/// an item twice.
+/// Bytes of `remove_item` records that may be buffered until the next write. Losing such a record
+/// only causes an item to be settled twice.
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
 const SENT_DOT: u8 = 1;
@@ -104,19 +104,20 @@ pub trait JournalStorage {
     fn sync_rename(&mut self) -> io::Result<()>;
 }
 
-/// A journal's directory.
+/// Journal storage in a directory on disk.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
     file: File,
-    /// Held for its `flock`.
+    /// The open directory, kept only to hold its `flock`.
     _lock: File,
 }
 
-/// The open journal.
+/// The delivery journal, which records final dots and results so that a restarted node does not
+/// resend mail.
 #[derive(Debug)]
 pub struct Journal<M = Directory> {
-    medium: M,
+    storage: M,
     length: u64,
     /// The latest encoded record of each unsettled item, so that compaction needs no read.
     live: BTreeMap<ItemId, Vec<u8>>,
@@ -163,9 +164,9 @@ impl<M: JournalStorage> Journal<M> {
     ///
     /// # Errors
     /// [`Error::UnknownFormat`] and [`Error::Io`].
-    pub fn read(mut medium: M, mut bytes: Vec<u8>) -> Result<(Journal<M>, Replay), Error> {
-        let path = medium.path();
-        if !bytes.is_empty() && bytes.iter().all(|octet| *octet == 0) {
+    pub fn read(mut storage: M, mut bytes: Vec<u8>) -> Result<(Journal<M>, Replay), Error> {
+        let path = storage.path();
+        if !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0) {
             tracing::warn!(
                 path = %path.display(),
                 octets = bytes.len(),
@@ -182,13 +183,13 @@ impl<M: JournalStorage> Journal<M> {
         // Start a fresh file, dropping any torn tail and all settled items.
         let whole = encoded_file(&live);
         let failed = |error| Error::Io { path, error };
-        medium
+        storage
             .replace(&whole)
-            .and_then(|()| medium.sync_rename())
+            .and_then(|()| storage.sync_rename())
             .map_err(failed)?;
         let length = whole.len() as u64;
         let journal = Journal {
-            medium,
+            storage,
             length,
             live,
             live_bytes: length - MAGIC.len() as u64,
@@ -198,8 +199,8 @@ impl<M: JournalStorage> Journal<M> {
     }
 
     /// Returns the storage backend.
-    pub fn medium(&self) -> &M {
-        &self.medium
+    pub fn storage(&self) -> &M {
+        &self.storage
     }
 
     /// Records that an item's final dot is about to be sent. `if_lost` holds the results to settle
@@ -216,10 +217,10 @@ impl<M: JournalStorage> Journal<M> {
         self.live.contains_key(&item)
     }
 
-    /// Returns what a restart would settle for an item: its results, or the fallback while the
-    /// reply is unknown.
+    /// Returns the settle request that a restart would send for an item: its results, or the
+    /// ambiguous deferral stored while the reply to the final dot is unknown.
     pub fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
-        let (payload, _) = unframe(self.live.get(&item)?)?;
+        let (payload, _) = decode_record(self.live.get(&item)?)?;
         v1::SettleRequest::decode(payload.get(1..)?).ok()
     }
 
@@ -245,16 +246,16 @@ impl<M: JournalStorage> Journal<M> {
         payload[0] = SETTLED;
         payload[1..17].copy_from_slice(&item.message.to_bytes());
         payload[17..].copy_from_slice(&item.number.to_le_bytes());
-        frame(&payload, &mut self.pending);
+        encode_record(&payload, &mut self.pending);
         if self.length > COMPACT_BYTES_MIN && self.live_bytes * COMPACT_RATIO < self.length {
             let whole = encoded_file(&self.live);
-            let replaced = self.medium.replace(&whole);
+            let replaced = self.storage.replace(&whole);
             replaced.map_err(|error| self.io_error(error))?;
             // Update state before syncing. Even if the sync fails, later records go to the new
             // file.
             self.length = whole.len() as u64;
             self.pending.clear();
-            let synced = self.medium.sync_rename();
+            let synced = self.storage.sync_rename();
             synced.map_err(|error| self.io_error(error))?;
         } else if self.pending.len() > PENDING_BYTES_MAX {
             self.flush()?;
@@ -270,7 +271,7 @@ impl<M: JournalStorage> Journal<M> {
         payload.push(kind);
         request.encode_raw(&mut payload);
         let start = self.pending.len();
-        frame(&payload, &mut self.pending);
+        encode_record(&payload, &mut self.pending);
         let record = self.pending[start..].to_vec();
         self.flush()?;
         self.live_bytes += record.len() as u64;
@@ -281,10 +282,10 @@ impl<M: JournalStorage> Journal<M> {
     }
 
     fn flush(&mut self) -> Result<(), Error> {
-        if let Err(error) = self.medium.append(&self.pending) {
+        if let Err(error) = self.storage.append(&self.pending) {
             // Truncate to the last complete record, so that a torn one never precedes good ones.
             self.pending.clear();
-            self.medium.truncate(self.length);
+            self.storage.truncate(self.length);
             return Err(self.io_error(error));
         }
         self.length += self.pending.len() as u64;
@@ -294,14 +295,14 @@ impl<M: JournalStorage> Journal<M> {
 
     fn io_error(&self, error: io::Error) -> Error {
         Error::Io {
-            path: self.medium.path(),
+            path: self.storage.path(),
             error,
         }
     }
 }
 
 /// Appends a record: length, CRC and payload.
-fn frame(payload: &[u8], out: &mut Vec<u8>) {
+fn encode_record(payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
     out.extend_from_slice(payload);
@@ -309,7 +310,7 @@ fn frame(payload: &[u8], out: &mut Vec<u8>) {
 
 /// Parses the first record and returns its payload and the remaining bytes. Returns `None` at the
 /// end or on corruption.
-fn unframe(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn decode_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let length = u32::from_le_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
     let crc = u32::from_le_bytes(bytes.get(4..RECORD_HEADER_BYTES)?.try_into().ok()?);
     if length == 0 || length > RECORD_BYTES_MAX {
@@ -322,7 +323,7 @@ fn unframe(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Returns the latest record of each unsettled item.
 fn read(mut bytes: &[u8]) -> BTreeMap<ItemId, Vec<u8>> {
     let mut live = BTreeMap::new();
-    while let Some((payload, rest)) = unframe(bytes) {
+    while let Some((payload, rest)) = decode_record(bytes) {
         let record = &bytes[..bytes.len() - rest.len()];
         match payload {
             [SETTLED, id @ ..] => {
@@ -356,7 +357,7 @@ fn settled_item(id: &[u8]) -> Option<ItemId> {
 fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
     let mut replay = Replay::default();
     for record in live.values() {
-        let Some(([kind, request @ ..], _)) = unframe(record) else {
+        let Some(([kind, request @ ..], _)) = decode_record(record) else {
             continue;
         };
         let Ok(request) = v1::SettleRequest::decode(request) else {

@@ -134,17 +134,17 @@ fn compaction_bounds_file_size() {
 
 /// One journal operation.
 #[derive(Clone, Debug)]
-enum Step {
+enum JournalOp {
     Dot(u32),
     Got(u32),
     Settled(u32),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<JournalOp>> {
     let step = (0..3u8, 0..5u32).prop_map(|(kind, number)| match kind {
-        0 => Step::Dot(number),
-        1 => Step::Got(number),
-        _ => Step::Settled(number),
+        0 => JournalOp::Dot(number),
+        1 => JournalOp::Got(number),
+        _ => JournalOp::Settled(number),
     });
     prop::collection::vec(step, 0..30)
 }
@@ -153,15 +153,15 @@ proptest! {
     /// A crash mid-write can truncate the file anywhere. Replay must yield the state after some
     /// number of complete steps.
     #[test]
-    fn a_file_cut_anywhere_is_a_valid_prefix(steps in steps(), cut in 0.0..=1.0f64) {
+    fn truncated_journal_replays_a_valid_prefix(steps in steps(), cut in 0.0..=1.0f64) {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut journal, _) = Journal::open(dir.path()).expect("opens");
         let mut states = vec![journal.live.clone()];
         for step in &steps {
             match step {
-                Step::Dot(n) => journal.record_final_dot(&request(*n, "lost")),
-                Step::Got(n) => journal.record_results(&request(*n, "250")),
-                Step::Settled(n) => journal.remove_item(item(*n)),
+                JournalOp::Dot(n) => journal.record_final_dot(&request(*n, "lost")),
+                JournalOp::Got(n) => journal.record_results(&request(*n, "250")),
+                JournalOp::Settled(n) => journal.remove_item(item(*n)),
             }.and_then(|()| journal.flush()).expect("written");
             states.push(journal.live.clone());
         }
@@ -184,7 +184,7 @@ proptest! {
         for number in 0..count {
             let mut payload = vec![RESULTS];
             request(number, "250").encode_raw(&mut payload);
-            frame(&payload, &mut bytes);
+            encode_record(&payload, &mut bytes);
         }
         let at = (bytes.len() as f64 * at) as usize;
         bytes[at] ^= 1 << bit;

@@ -1,5 +1,5 @@
-//! The next hops that have mail, connections or a rate-limit share. Only these few, of perhaps a
-//! hundred thousand, are maintained several times a second.
+//! Tracks the next hops that have mail, connections or a share of a cluster-wide limit. Only these
+//! few, out of perhaps a hundred thousand, are maintained several times a second.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,8 +15,8 @@ use super::{NextHopQueue, NextHopState, WaitingItem};
 use crate::attempt::DeliveryItem;
 use crate::limits::{Flow, Provider, Seat};
 
-/// A flow becomes slow once an item has waited this long, and is then limited to its share of the
-/// leased items.
+/// Once an item has waited this long for a connection, its flow (the tenant's mail for that
+/// provider) counts as slow and may hold only a limited part of the node's leased items.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -31,17 +31,18 @@ impl ActiveNextHops {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Removes next hops with no mail, connection, rate-limit share or backoff shown in metrics.
-    /// Returns the rest.
-    pub(crate) fn sweep(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
+    /// Removes next hops that have no mail, no connections, no share of a cluster-wide limit and no
+    /// backoff shown in metrics. Returns the remaining ones.
+    pub(crate) fn prune(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
         // Do not hold the list's lock here: a next hop takes it while holding its own.
         let all = std::mem::take(&mut *self.0.lock());
         let mut all: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
         all.retain(|next_hop| {
             let mut state = next_hop.state();
-            let is_shown = next_hop.provider.is_named && state.pause_left(now).is_some();
+            let is_shown =
+                next_hop.provider.has_own_metrics && state.remaining_backoff(now).is_some();
             let is_busy = state.open > 0 || !state.queue.is_empty();
-            state.is_active = is_shown || is_busy || state.site != 0 || state.is_reported();
+            state.is_active = is_shown || is_busy || state.report_id != 0 || state.is_reported();
             state.is_active
         });
         self.0.lock().extend(all.iter().map(Arc::downgrade));
@@ -49,25 +50,28 @@ impl ActiveNextHops {
     }
 }
 
-/// An item that must go back to the shard's queue because of a pause or a full flow.
+/// An item that must be returned to the queue, because it is paused or its tenant already has too
+/// many leased items for the provider.
 #[derive(Debug)]
-pub(crate) struct Surplus {
+pub(crate) struct ExcessItem {
     pub(crate) work: DeliveryItem,
     pub(crate) flow: Arc<Flow>,
     /// The provider that owns `flow`.
     pub(crate) provider: Arc<Provider>,
-    /// The pause that blocks the item, or `None` if its flow is full.
+    /// The pause that blocks the item, or `None` if the item exceeds its flow's limit on leased
+    /// items.
     pub(crate) pause: Option<v1::Constraint>,
 }
 
 impl NextHopQueue {
-    /// Marks the next hop active and, if needed, triggers a report to the allocator.
+    /// Adds the next hop to the active list and, if cluster-wide limits apply, triggers a demand
+    /// report to their allocator.
     pub(super) fn mark_changed(&self, state: &mut NextHopState) {
-        let is_reported = state.site != 0 || state.is_reported();
+        let is_reported = state.report_id != 0 || state.is_reported();
         if (is_reported || !state.queue.is_empty())
             && !std::mem::replace(&mut state.is_active, true)
         {
-            self.active.add(self.own.clone());
+            self.active.add(self.weak_self.clone());
         }
         if is_reported {
             self.limits.report_needed.notify_one();
@@ -81,7 +85,7 @@ impl NextHopQueue {
         work: &DeliveryItem,
         now: Instant,
     ) -> Option<v1::Constraint> {
-        let rules = Some(&state.terms.rules).filter(|rules| rules.has_pauses())?;
+        let rules = Some(&state.effective_limits.rules).filter(|rules| rules.has_pauses())?;
         rules.blocking_pause(
             &self.provider,
             (work.destination(), work.tenant(), work.class()),
@@ -89,17 +93,25 @@ impl NextHopQueue {
         )
     }
 
-    /// Removes and returns paused items and items that exceed their flow's capacity.
-    pub(crate) fn trim(&self, now: Instant) -> Vec<Surplus> {
+    /// Removes and returns the waiting items that are paused or exceed their tenant's limit on
+    /// leased items.
+    pub(crate) fn take_excess_items(&self, now: Instant) -> Vec<ExcessItem> {
         let mut state = self.state();
         let mut queue = std::mem::take(&mut state.queue);
         for waiting in queue.iter().filter(|one| now >= one.since + SLOW_AFTER) {
-            // Sender-routed mail is deferred rather than parked, which is only worthwhile under a
-            // rate limit.
-            let is_routed = state.terms.rules.is_routed_by_sender(waiting.work.tenant());
-            if !is_routed || self.via.smart_hosts().is_empty() {
+            // Do not mark sender-routed smart host mail as slow. Its excess items are deferred one
+            // by one instead of having their lane paused, which is only worthwhile under a rate
+            // limit.
+            let is_routed = state
+                .effective_limits
+                .rules
+                .is_routed_by_sender(waiting.work.tenant());
+            if !is_routed || self.route.smart_hosts().is_empty() {
                 waiting.seat.flow.set_slow();
-                waiting.wide.iter().for_each(|seat| seat.flow.set_slow());
+                waiting
+                    .global_seat
+                    .iter()
+                    .for_each(|seat| seat.flow.set_slow());
             }
         }
         let mut leaving: HashMap<*const Flow, usize> = HashMap::new();
@@ -114,7 +126,10 @@ impl NextHopQueue {
         let mut causes = HashMap::new();
         let surplus = queue.extract(
             |WaitingItem {
-                 work, seat, wide, ..
+                 work,
+                 seat,
+                 global_seat: wide,
+                 ..
              }| {
                 let pause = self.blocking_pause(&state, work, now);
                 let (seat, provider) = match wide {
@@ -129,7 +144,7 @@ impl NextHopQueue {
         state.queue = queue;
         let surplus = surplus.into_iter().filter_map(|WaitingItem { work, .. }| {
             let (flow, provider, pause) = causes.remove(&work.item)?;
-            Some(Surplus {
+            Some(ExcessItem {
                 work,
                 flow,
                 provider,
@@ -140,7 +155,7 @@ impl NextHopQueue {
     }
 
     /// Wakes idle connections if no mail is waiting, so that they can close.
-    pub(crate) fn wake_unused(&self) {
+    pub(crate) fn wake_idle_connections(&self) {
         let state = self.state();
         if state.queue.is_empty() {
             (0..state.idle).for_each(|_| self.wake.notify_one());
@@ -148,11 +163,11 @@ impl NextHopQueue {
     }
 
     /// Returns the number of connections, from before dialing until closed.
-    pub(crate) fn open(&self) -> u32 {
+    pub(crate) fn open_connections(&self) -> u32 {
         self.state().open
     }
 
-    /// Whether mail for the destination has come lately.
+    /// Returns whether this next hop has recently had mail for `destination`.
     pub(crate) fn has_seen(&self, destination: &str) -> bool {
         self.state().destination_stats.contains_key(destination)
     }
@@ -164,7 +179,10 @@ impl NextHopQueue {
         let has_waited = state.queue.iter().any(|one| now >= one.since + SLOW_AFTER);
         (is_dialing && has_waited).then(|| v1::Constraint {
             kind: Kind::HostsDown.into(),
-            text: format!("still connecting to {}; no host has answered yet", self.via),
+            text: format!(
+                "still connecting to {}; no host has answered yet",
+                self.route
+            ),
             ..Default::default()
         })
     }
@@ -179,7 +197,7 @@ impl NextHopQueue {
             set_by: set_by.to_owned(),
             ..Default::default()
         };
-        if let Some(pause) = state.pause_left(now) {
+        if let Some(pause) = state.remaining_backoff(now) {
             let (kind, set_by) = match pause.cause {
                 PauseCause::Asked => (Kind::ProviderPause, "the next hop's reply or its quota"),
                 _ => (
@@ -195,14 +213,14 @@ impl NextHopQueue {
         if state.queue.is_empty() {
             return None;
         }
-        if state.site != 0 && !state.share.is_valid(now) {
+        if state.report_id != 0 && !state.share.is_valid(now) {
             let text = "the control group's leader hands out no share of the limits; `postroad status` shows whether it has one";
             return Some(constraint(Kind::NoAllocator, text, ""));
         }
-        let most = state.connections_max(now);
-        let is_full = state.connections >= most && state.idle == 0;
+        let max_connections = state.connections_max(now);
+        let is_full = state.connections >= max_connections && state.idle == 0;
         state.share.binding_constraint().cloned().or_else(|| {
-            let text = format!("this node's {most} connection(s) to these hosts are all in use; it opens more with success");
+            let text = format!("this node's {max_connections} connection(s) to these hosts are all in use; it opens more with success");
             let field = "spec.limits.connectionsPerSite of the DeliveryPool";
             is_full.then(|| constraint(Kind::Connections, &text, field))
         })

@@ -1,4 +1,5 @@
-//! Tracks a next hop's destinations and the lease window requested for each.
+//! Tracks a next hop's destinations and how many unsettled items this node requests from the queue
+//! for each (the lease window).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,16 +7,16 @@ use std::time::Instant;
 use super::NextHopQueue;
 use crate::limits::Flow;
 
-/// Items a destination must receive before its window is adjusted. Below this, the default
-/// suffices.
+/// Number of items that a destination must receive before this node adjusts how many items it
+/// requests for it. Below this, the default is enough.
 const WINDOW_UPDATE_MIN_ITEMS: u32 = 16;
 /// Leased items per connection: one in the transaction, and the rest to cover the round trip to the
 /// queue.
 const ITEMS_PER_CONNECTION: u32 = 8;
-/// Maximum destinations tracked per next hop, since a smart host serves all of them. Further ones
-/// keep the default window.
+/// Maximum destinations tracked per next hop, since one smart host may serve all destinations.
+/// Untracked destinations keep the default limit on leased items.
 const DESTINATIONS_SEEN_MAX: usize = 10_000;
-/// Maximum window: unsettled items per destination and shard.
+/// Upper bound on the unsettled items that this node requests per destination and shard.
 const WINDOW_ITEMS_MAX: u32 = 256;
 
 /// Statistics for one destination of a next hop.
@@ -23,14 +24,14 @@ const WINDOW_ITEMS_MAX: u32 = 256;
 pub(super) struct DestinationStats {
     /// Number of items received.
     items: u32,
-    /// The window last sent to the queue.
-    announced: u32,
-    used: Instant,
+    /// The limit on unsettled items per shard that was last sent to the queue.
+    announced_window: u32,
+    last_used: Instant,
 }
 
 impl NextHopQueue {
-    /// Records an item for a destination. Returns the new per-shard window if the queue should be
-    /// told.
+    /// Counts an item for `destination`. Returns the new limit on unsettled items per shard if it
+    /// has changed and must be sent to the queue.
     pub(crate) fn window_update(
         &self,
         destination: &str,
@@ -44,48 +45,57 @@ impl NextHopQueue {
             .next_power_of_two();
         // Lease no extra items for a host that may be unresponsive. Other nodes could not get them
         // until dialing times out.
-        let wanted = wanted.min(match state.proven {
+        let wanted = wanted.min(match state.is_known_reachable {
             true => WINDOW_ITEMS_MAX,
             false => lease::WINDOW_DEFAULT,
         });
-        // Under a rate limit, divide the flow's capacity among the shards.
+        // Under a rate limit, request only what can be sent soon, divided among the shards.
         let room = |per_hour| {
             Flow::capacity_for_rate(per_hour, self.limits.nodes()) as u32 / shards.max(1)
         };
-        // A window applies to all tenants, whose mail may take other routes.
-        let is_shared = state.terms.rules.routes_by_sender() && !self.via.is_by_mx();
-        let wanted = (state.terms.per_hour.filter(|_| !is_shared))
+        // The limit applies to all tenants' mail for the destination, so ignore this route's rate
+        // if other mail may take other routes.
+        let is_shared = state.effective_limits.rules.routes_by_sender() && !self.route.is_by_mx();
+        let wanted = (state.effective_limits.per_hour.filter(|_| !is_shared))
             .map_or(wanted, |rate| wanted.min(1 << room(rate).max(1).ilog2()));
-        let Some(seen) = state.destination_stats.get_mut(destination) else {
+        let Some(stats) = state.destination_stats.get_mut(destination) else {
             if state.destination_stats.len() < DESTINATIONS_SEEN_MAX {
-                let seen = DestinationStats {
+                let stats = DestinationStats {
                     items: 1,
-                    announced: lease::WINDOW_DEFAULT,
-                    used: now,
+                    announced_window: lease::WINDOW_DEFAULT,
+                    last_used: now,
                 };
                 state
                     .destination_stats
-                    .insert(destination.to_string(), seen);
+                    .insert(destination.to_string(), stats);
             }
             return None;
         };
-        seen.used = now;
-        seen.items = seen.items.saturating_add(1);
-        // Trouble with one tenant's own smart host must not shrink the window of the others.
-        let is_of_tenant = self.via.smart_hosts().iter().any(|one| one.owner.is_some());
-        let differs = wanted > seen.announced || wanted < seen.announced && !is_of_tenant;
-        let changed = differs && seen.items >= WINDOW_UPDATE_MIN_ITEMS;
-        changed.then(|| seen.announced = wanted).map(|()| wanted)
+        stats.last_used = now;
+        stats.items = stats.items.saturating_add(1);
+        // A problem with one tenant's own smart host must not lower the limit, which other tenants
+        // share.
+        let is_of_tenant = self
+            .route
+            .smart_hosts()
+            .iter()
+            .any(|one| one.owner.is_some());
+        let differs =
+            wanted > stats.announced_window || wanted < stats.announced_window && !is_of_tenant;
+        let changed = differs && stats.items >= WINDOW_UPDATE_MIN_ITEMS;
+        changed
+            .then(|| stats.announced_window = wanted)
+            .map(|()| wanted)
     }
 
-    /// Removes destinations unused since `since`. Returns those with a non-default window, which
-    /// the queue should reset.
+    /// Removes destinations unused since `since`. Returns those whose limit on leased items must be
+    /// reset to the default at the queue.
     pub(crate) fn forget_unused(&self, since: Instant) -> Vec<String> {
         let mut state = self.state();
         let old = state
             .destination_stats
-            .extract_if(|_, seen| seen.used < since);
-        old.filter(|(_, seen)| seen.announced != lease::WINDOW_DEFAULT)
+            .extract_if(|_, stats| stats.last_used < since);
+        old.filter(|(_, stats)| stats.announced_window != lease::WINDOW_DEFAULT)
             .map(|(destination, _)| destination)
             .collect()
     }

@@ -12,8 +12,9 @@ use crate::attempt::DeliveryItem;
 impl NextHopState {
     /// Describes the limit that holds back a tenant's mail.
     fn limit_text(&self, tenant: &str) -> Option<String> {
-        let own = self.terms.rules.tenant(tenant);
-        // The allocator names one limit for the next hop, which may be another tenant's.
+        let own = self.effective_limits.rules.tenant(tenant);
+        // The allocator reports one binding limit per next hop. Ignore it if it is another tenant's
+        // limit.
         let binding = self.share.binding_constraint().filter(|binding| {
             !binding.set_by.starts_with("spec.pacing.tenants")
                 || own.is_some_and(|own| own.field == binding.set_by)
@@ -21,13 +22,13 @@ impl NextHopState {
         if let Some(binding) = binding.filter(|one| one.kind() != ConstraintKind::NoAllocator) {
             return Some(binding.text.clone());
         }
-        let declared = self.terms.limits.iter().chain(own);
+        let declared = self.effective_limits.limits.iter().chain(own);
         let rates = declared.filter_map(|limit| Some((pacing::hourly_rate(limit)?, &limit.key)));
         let lowest = rates.min().map(|(per_hour, key)| {
             let (name, rate) = (pacing::provider_name(key), pacing::format_rate(per_hour));
             format!("{name} is limited to {rate}")
         });
-        let throttled = self.terms.throttled_until;
+        let throttled = self.effective_limits.throttled_until;
         let throttled = throttled.map(|_| "the provider is throttling this relay".to_owned());
         let binding = binding.map(|binding| binding.text.clone());
         throttled.or(lowest).or(binding)
@@ -41,9 +42,13 @@ impl NextHopQueue {
     }
 
     /// Adds the items that wait for a limit, under the description of that limit.
-    pub(crate) fn add_limited(&self, all: &mut BTreeMap<String, BTreeSet<ItemId>>, now: Instant) {
+    pub(crate) fn collect_rate_limited_items(
+        &self,
+        all: &mut BTreeMap<String, BTreeSet<ItemId>>,
+        now: Instant,
+    ) {
         let state = self.state();
-        let is_limited = state.share.binding_constraint().is_some() || !state.is_open(now);
+        let is_limited = state.share.binding_constraint().is_some() || !state.may_send(now);
         if !is_limited {
             return;
         }

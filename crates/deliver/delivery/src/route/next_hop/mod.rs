@@ -18,21 +18,21 @@ use crate::limits::{EffectiveLimits, Flow, Limits, Provider, Seat};
 use crate::route::resolve::RouteKey;
 
 mod active;
+mod backoff;
+mod cluster_limits;
+mod deferred;
 mod destinations;
-mod held;
 mod limited;
-mod pauses;
-mod shared;
 mod tenants;
 
-pub(crate) use active::{ActiveNextHops, Surplus};
+pub(crate) use active::{ActiveNextHops, ExcessItem};
+pub(crate) use cluster_limits::SendPermit;
+use deferred::DeferredItems;
 use destinations::DestinationStats;
-use held::DeferredItems;
-pub(crate) use shared::SendPermit;
 use tenants::TenantRejections;
 
-/// A cross-provider flow gets this many times the capacity of a single-provider flow, so that one
-/// slow provider cannot use it all.
+/// Multiplier for how many items a tenant may lease across all providers, compared with one
+/// provider under the same rate limit. It keeps one slow provider from using all of that capacity.
 const GLOBAL_FLOW_MULTIPLIER: u32 = 6;
 /// Minimum interval per next hop between log lines about rejections caused by this relay's setup.
 const SETUP_LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -43,15 +43,15 @@ const NO_PIPELINING_DURATION: Duration = Duration::from_secs(3600);
 /// The waiting items and connection state of one next hop.
 #[derive(Debug)]
 pub(crate) struct NextHopQueue {
-    pub(crate) via: RouteKey,
+    pub(crate) route: RouteKey,
     pub(crate) provider: Arc<Provider>,
     limits: Arc<Limits>,
     active: Arc<ActiveNextHops>,
-    own: Weak<NextHopQueue>,
+    weak_self: Weak<NextHopQueue>,
     state: Mutex<NextHopState>,
-    /// Notified when the allocator responds.
+    /// Notified when the allocator of cluster-wide limits responds for this next hop.
     allocator_responded: Notify,
-    /// One permit for each item that came while connections were idle.
+    /// Wakes idle connections. Notified once for each item that arrives while connections are idle.
     pub(crate) wake: Notify,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct NextHopQueue {
 struct WaitingItem {
     work: DeliveryItem,
     seat: Seat,
-    wide: Option<Seat>,
+    global_seat: Option<Seat>,
     since: Instant,
 }
 
@@ -77,24 +77,25 @@ struct NextHopState {
     /// The end time and cause of the current backoff.
     paused: Option<(Instant, PauseCause, Arc<str>)>,
     tenants: TenantRejections,
-    /// The destination that last rejected this relay's setup, since the next hop last gave a
-    /// verdict on a message.
+    /// The destination whose mail was last rejected because of this relay's setup. Cleared when a
+    /// transaction gets a verdict on the message itself.
     last_rejecting_destination: Option<String>,
     /// When a setup rejection was last logged.
     setup_logged_at: Option<Instant>,
     /// PIPELINING is disabled until this time.
     no_pipelining_until: Option<Instant>,
     /// Whether a transaction has completed since the next hop was last found down.
-    proven: bool,
+    is_known_reachable: bool,
     /// Whether the login is untested. Only one connection is opened until it succeeds, because
     /// twenty wrong passwords at once lock an account.
     login_untested: bool,
-    held: DeferredItems,
-    terms: EffectiveLimits,
+    deferred: DeferredItems,
+    effective_limits: EffectiveLimits,
     share: Share,
-    /// This next hop's ID in reports to the allocator, or 0 if it is not reported.
-    site: u64,
-    /// Messages accepted since the last report.
+    /// This next hop's ID in demand reports to the allocator of cluster-wide limits, or 0 if it is
+    /// not reported.
+    report_id: u64,
+    /// Messages accepted by the next hop since the last demand report to the allocator.
     accepted: u32,
     /// Tenant and rank of each connection that has an item and is waiting for a rate-limit permit.
     permit_waiters: Vec<(String, Rank)>,
@@ -113,8 +114,9 @@ pub(crate) enum Enqueued {
     Connect,
     /// The next hop is in backoff. Release the item.
     Dead(Box<DeliveryItem>, Pause),
-    /// The item must go back to the shard's queue because of a pause or a full flow.
-    Surplus(Box<Surplus>),
+    /// The item must be returned to the queue, because it is paused or its tenant already has too
+    /// many leased items.
+    Surplus(Box<ExcessItem>),
 }
 
 impl NextHopQueue {
@@ -141,12 +143,12 @@ impl NextHopQueue {
             last_rejecting_destination: None,
             setup_logged_at: None,
             no_pipelining_until: None,
-            proven: false,
+            is_known_reachable: false,
             login_untested: via.credentials().next().is_some(),
-            held: DeferredItems::default(),
-            terms: limits.rules().effective_limits(&via, &provider),
+            deferred: DeferredItems::default(),
+            effective_limits: limits.rules().effective_limits(&via, &provider),
             share: Share::default(),
-            site: 0,
+            report_id: 0,
             accepted: 0,
             permit_waiters: Vec::new(),
             is_active: false,
@@ -154,11 +156,11 @@ impl NextHopQueue {
             destination_stats: HashMap::new(),
         };
         Arc::new_cyclic(|own| NextHopQueue {
-            via,
+            route: via,
             provider,
             limits,
             active,
-            own: own.clone(),
+            weak_self: own.clone(),
             state: Mutex::new(state),
             allocator_responded: Notify::new(),
             wake: Notify::new(),
@@ -169,13 +171,13 @@ impl NextHopQueue {
     pub(crate) fn enqueue(&self, work: DeliveryItem, now: Instant) -> Enqueued {
         let mut state = self.state();
         state.last_used = now;
-        state.tenants.came(work.tenant(), now);
+        state.tenants.record_mail(work.tenant(), now);
         let pause = self.blocking_pause(&state, &work, now);
-        if let Some(left) = state.pause_left(now).filter(|_| pause.is_none()) {
+        if let Some(left) = state.remaining_backoff(now).filter(|_| pause.is_none()) {
             return Enqueued::Dead(Box::new(work), left);
         }
         let flow = self.provider.flow(work.tenant(), work.class());
-        flow.set_rate(state.terms.per_hour, self.limits.nodes());
+        flow.set_rate(state.effective_limits.per_hour, self.limits.nodes());
         let wide = self.global_flow(&state, &work);
         let (lane, is_urgent) = ((work.shard, work.destination()), rank(&work).priority > 0);
         let full = match &wide {
@@ -189,7 +191,7 @@ impl NextHopQueue {
         };
         if let Some((flow, provider)) = full {
             let (flow, provider) = (flow.clone(), provider.clone());
-            return Enqueued::Surplus(Box::new(Surplus {
+            return Enqueued::Surplus(Box::new(ExcessItem {
                 work,
                 flow,
                 provider,
@@ -199,16 +201,17 @@ impl NextHopQueue {
         self.provider
             .note_backlog(lane, work.handout.backlog, None, now);
         self.push(&mut state, work, (flow, wide), now);
-        if state.claim(now) {
+        if state.reserve_connection(now) {
             Enqueued::Connect
         } else {
             Enqueued::Waits
         }
     }
 
-    /// Returns the item's cross-provider flow, if its tenant or the pool has limits.
+    /// Returns the leased-item accounting that spans all providers for the item's tenant and class,
+    /// if the tenant or the pool has limits.
     fn global_flow(&self, state: &NextHopState, work: &DeliveryItem) -> Option<Arc<Flow>> {
-        let per_hour = state.terms.rules.global_limit(work.tenant())?;
+        let per_hour = state.effective_limits.rules.global_limit(work.tenant())?;
         let flow = self
             .limits
             .all_providers()
@@ -228,13 +231,16 @@ impl NextHopQueue {
         since: Instant,
     ) {
         let tenant = flow.tenant.clone();
-        let weight = state.terms.rules.pacing.tenant(&tenant).weight;
-        let octets = work.handout.body.len();
-        let (seat, wide) = (flow.seat(octets), wide.map(|flow| flow.seat(octets)));
+        let weight = state.effective_limits.rules.pacing.tenant(&tenant).weight;
+        let bytes = work.handout.body.len();
+        let (seat, wide) = (
+            flow.take_seat(bytes),
+            wide.map(|flow| flow.take_seat(bytes)),
+        );
         let waiting = WaitingItem {
             work,
             seat,
-            wide,
+            global_seat: wide,
             since,
         };
         state
@@ -285,35 +291,36 @@ impl NextHopQueue {
         }
         state.idle += 1;
         // An item may have arrived since the task last checked.
-        if state.ready(now) > 0 && !state.exceeds_share(now) {
+        if state.sendable_count(now) > 0 && !state.exceeds_share(now) {
             self.wake.notify_one();
         }
         self.mark_changed(&mut state);
     }
 
-    /// Records that a connection was established (`true`) or is dialing again. Returns how many
-    /// more connections were claimed after the first login succeeded.
-    pub(crate) fn set_established(&self, standing: bool, now: Instant) -> usize {
+    /// Records that a connection was established (`true`) or is dialing again (`false`). Returns
+    /// how many further connections the caller must start, which is nonzero only after the first
+    /// successful login.
+    pub(crate) fn set_established(&self, established: bool, now: Instant) -> usize {
         let mut state = self.state();
-        if !standing {
+        if !established {
             state.dialing += 1;
             return 0;
         }
         state.dialing = state.dialing.saturating_sub(1);
-        let stand = state.connections.saturating_sub(state.dialing);
-        state.window.record_established(stand, now);
+        let established_count = state.connections.saturating_sub(state.dialing);
+        state.window.record_established(established_count, now);
         if !std::mem::take(&mut state.login_untested) {
             return 0;
         }
-        // This connection will take one item itself.
+        // Count this connection as idle while adding others, since it will take one item itself.
         state.idle += 1;
-        let more = (0..).take_while(|_| state.claim(now)).count();
+        let more = (0..).take_while(|_| state.reserve_connection(now)).count();
         state.idle -= 1;
         more
     }
 
     /// Records a completed transaction. `taken` is whether the host accepted the message. Returns
-    /// `true` if another connection was claimed.
+    /// `true` if the caller must start another connection.
     pub(crate) fn record_transaction(&self, taken: bool, now: Instant) -> bool {
         if taken {
             self.provider.accepted(now);
@@ -324,8 +331,8 @@ impl NextHopQueue {
         state.paused = None;
         state.tenants.reset();
         state.last_rejecting_destination = None;
-        state.proven = true;
-        state.claim(now)
+        state.is_known_reachable = true;
+        state.reserve_connection(now)
     }
 
     /// Handles a failed connection attempt. Returns `true` if other connections can serve the
@@ -370,7 +377,7 @@ impl NextHopQueue {
     }
 
     /// Records that a connection task stopped taking items, possibly while `dialing`. Returns
-    /// `true` if a replacement was claimed and must be started.
+    /// `true` if the caller must start a replacement.
     pub(crate) fn connection_ended(&self, dialing: bool, now: Instant) -> bool {
         let mut state = self.state();
         state.last_used = now;
@@ -378,26 +385,26 @@ impl NextHopQueue {
         if dialing {
             state.dialing = state.dialing.saturating_sub(1);
         }
-        state.claim(now)
+        state.reserve_connection(now)
     }
 
-    /// Records that a connection's socket is closed. Returns `true` if a replacement was claimed
-    /// and must be started.
+    /// Records that a connection's socket is closed. Returns `true` if the caller must start a
+    /// replacement.
     pub(crate) fn connection_closed(&self, now: Instant) -> bool {
         let mut state = self.state();
         state.open = state.open.saturating_sub(1);
         self.mark_changed(&mut state);
-        state.claim(now)
+        state.reserve_connection(now)
     }
 
-    /// Claims a connection if items are waiting that no connection will take.
+    /// Reserves a new connection if more items are waiting than the existing connections will take.
     #[cfg(test)]
-    fn claim(&self, now: Instant) -> bool {
-        self.state().claim(now)
+    fn reserve_connection(&self, now: Instant) -> bool {
+        self.state().reserve_connection(now)
     }
 
-    /// Cancels a connection claim.
-    pub(crate) fn unclaim(&self) {
+    /// Cancels the reservation of a connection that could not be started.
+    pub(crate) fn cancel_connection_reservation(&self) {
         let mut state = self.state();
         state.connections = state.connections.saturating_sub(1);
         state.open = state.open.saturating_sub(1);
@@ -417,17 +424,17 @@ impl NextHopQueue {
     pub(crate) fn unused_since(&self, since: Instant) -> bool {
         let state = self.state();
         let is_quiet = state.queue.is_empty() && state.open == 0;
-        is_quiet && state.last_used < since && state.held.is_expired(state.last_used, since)
+        is_quiet && state.last_used < since && state.deferred.is_expired(state.last_used, since)
     }
 
     fn state(&self) -> MutexGuard<'_, NextHopState> {
-        // Ignore poisoning: updates are plain assignments that cannot panic.
+        // Recompute the effective limits if the rules have changed since they were cached.
         let mut state = self.state.lock();
-        if state.terms.revision() != self.limits.revision() {
-            state.terms = self
+        if state.effective_limits.revision() != self.limits.revision() {
+            state.effective_limits = self
                 .limits
                 .rules()
-                .effective_limits(&self.via, &self.provider);
+                .effective_limits(&self.route, &self.provider);
         }
         state
     }
@@ -442,7 +449,8 @@ fn rank(work: &DeliveryItem) -> Rank {
 }
 
 impl NextHopState {
-    /// Returns the connection limit from this node's own window.
+    /// Returns this node's own adaptive connection limit for the next hop, or 1 while the login is
+    /// untested.
     fn connections_max(&self, now: Instant) -> u32 {
         match self.login_untested {
             true => 1,
@@ -450,13 +458,15 @@ impl NextHopState {
         }
     }
 
-    fn claim(&mut self, now: Instant) -> bool {
-        let taken_care_of = (self.idle + self.dialing) as usize;
-        if self.queue.len() <= taken_care_of || self.connections >= self.connections_max(now) {
+    fn reserve_connection(&mut self, now: Instant) -> bool {
+        let available_connections = (self.idle + self.dialing) as usize;
+        if self.queue.len() <= available_connections
+            || self.connections >= self.connections_max(now)
+        {
             return false;
         }
-        if self.terms.is_paused(now)
-            || self.needs_slots() && self.open >= self.share.open_limit(now)
+        if self.effective_limits.is_paused(now)
+            || self.has_cluster_limit() && self.open >= self.share.max_open_connections(now)
         {
             return false;
         }

@@ -10,7 +10,7 @@ const REJECTED_TENANTS_THRESHOLD: usize = 3;
 /// Consecutive rejections required before backing off when all tenants with mail are affected. One
 /// recipient is not a pattern.
 const CONSECUTIVE_REJECTIONS_THRESHOLD: u32 = 5;
-/// A tenant with mail this recent is assumed to have more.
+/// A tenant that had mail for the next hop within this time is assumed to have more.
 const TENANT_ACTIVE_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Per-tenant activity and setup rejections at one next hop.
@@ -18,13 +18,13 @@ const TENANT_ACTIVE_WINDOW: Duration = Duration::from_secs(3600);
 pub(super) struct TenantRejections {
     /// The most recent tenants with mail, latest last. Only as many are kept as the decision needs.
     recent_mail: Vec<(String, Instant)>,
-    refused: HashSet<String>,
+    rejected_tenants: HashSet<String>,
     consecutive_rejections: u32,
 }
 
 impl TenantRejections {
     /// Records that a tenant has mail.
-    pub(super) fn came(&mut self, tenant: &str, now: Instant) {
+    pub(super) fn record_mail(&mut self, tenant: &str, now: Instant) {
         let known = self
             .recent_mail
             .iter()
@@ -42,7 +42,7 @@ impl TenantRejections {
 
     /// Resets the rejection history after the next hop gave a verdict on a message itself.
     pub(super) fn reset(&mut self) {
-        self.refused.clear();
+        self.rejected_tenants.clear();
         self.consecutive_rejections = 0;
     }
 
@@ -50,21 +50,22 @@ impl TenantRejections {
     /// off.
     pub(super) fn refused(&mut self, tenant: &str, now: Instant) -> bool {
         self.consecutive_rejections = self.consecutive_rejections.saturating_add(1);
-        if !self.refused.contains(tenant) {
-            self.refused.insert(tenant.to_owned());
+        if !self.rejected_tenants.contains(tenant) {
+            self.rejected_tenants.insert(tenant.to_owned());
         }
-        let is_spared = |(known, at): &(String, Instant)| {
-            !self.refused.contains(known) && now < *at + TENANT_ACTIVE_WINDOW
+        let is_unaffected = |(known, at): &(String, Instant)| {
+            !self.rejected_tenants.contains(known) && now < *at + TENANT_ACTIVE_WINDOW
         };
-        let harms_nobody = self.consecutive_rejections >= CONSECUTIVE_REJECTIONS_THRESHOLD
-            && !self.recent_mail.iter().any(is_spared);
-        let alone = harms_nobody || self.refused.len() >= REJECTED_TENANTS_THRESHOLD;
-        if alone {
-            // Reset, so that other mail gets a chance after the backoff, such as mail for domains
-            // that the smart host does relay.
+        let all_tenants_rejected = self.consecutive_rejections >= CONSECUTIVE_REJECTIONS_THRESHOLD
+            && !self.recent_mail.iter().any(is_unaffected);
+        let should_back_off =
+            all_tenants_rejected || self.rejected_tenants.len() >= REJECTED_TENANTS_THRESHOLD;
+        if should_back_off {
+            // Reset the counts, so that other mail is tried after the backoff, such as mail for
+            // domains that the smart host does relay.
             self.reset();
         }
-        alone
+        should_back_off
     }
 }
 
@@ -80,11 +81,11 @@ mod tests {
         now: Instant,
     ) -> Option<usize> {
         let mut turns = tenants.iter().cycle().take(100);
-        let alone = turns.position(|tenant| {
-            next_hop.came(tenant, now);
+        let should_back_off = turns.position(|tenant| {
+            next_hop.record_mail(tenant, now);
             next_hop.refused(tenant, now)
         });
-        alone.map(|before| before + 1)
+        should_back_off.map(|before| before + 1)
     }
 
     #[test]
@@ -106,13 +107,13 @@ mod tests {
             rejections_until_backoff(&mut next_hop, &["one"], now),
             Some(5)
         );
-        // After the backoff, the same number is tried again, since one may be accepted.
+        // After a backoff the count starts over, since a later message may be accepted.
         assert_eq!(
             rejections_until_backoff(&mut next_hop, &["one"], now),
             Some(5)
         );
         // Another tenant has mail, which must not be delayed by the first tenant's rejections.
-        next_hop.came("two", now);
+        next_hop.record_mail("two", now);
         assert_eq!(rejections_until_backoff(&mut next_hop, &["one"], now), None);
         let later = now + TENANT_ACTIVE_WINDOW;
         assert_eq!(

@@ -6,7 +6,7 @@ use proto::v1;
 
 use super::*;
 
-fn work(number: u32) -> DeliveryItem {
+fn test_item(number: u32) -> DeliveryItem {
     DeliveryItem {
         item: lease::ItemId {
             message: message::Ulid::from_bytes([1; 16]),
@@ -16,9 +16,9 @@ fn work(number: u32) -> DeliveryItem {
         handout: Box::default(),
         final_results: Vec::new(),
         final_recipients: Vec::new(),
-        merged: Vec::new(),
+        merged_recipients: Vec::new(),
         redirect: None,
-        unlisted: Default::default(),
+        screened_keys: Default::default(),
         lost_connections: 0,
         null_sender_refused_by: None,
         signature: Arc::default(),
@@ -38,7 +38,7 @@ fn unreachable_host_backs_off_after_first_failures() {
         now,
     );
     for number in 0..20 {
-        let enqueued = next_hop.enqueue(work(number), now);
+        let enqueued = next_hop.enqueue(test_item(number), now);
         assert!(matches!(enqueued, Enqueued::Connect));
     }
     let fail = |_| match next_hop.record_connect_failure(false, now) {
@@ -92,7 +92,7 @@ fn single_connection_tests_the_login() {
         now,
     );
     let connects = |number| {
-        let enqueued = next_hop.enqueue(work(number), now);
+        let enqueued = next_hop.enqueue(test_item(number), now);
         matches!(enqueued, Enqueued::Connect)
     };
     assert!(!(0..10).any(connects), "the allocator has not answered");
@@ -101,21 +101,24 @@ fn single_connection_tests_the_login() {
         connections: 3,
         ..Default::default()
     };
-    next_hop.apply(share, now, now);
+    next_hop.apply_share(share, now, now);
     assert_eq!(next_hop.wake_connections(now), 1);
     // The configured limit of three includes the first connection.
     assert_eq!(next_hop.set_established(true, now), 2);
     assert!(!connects(10));
-    next_hop.track_unattempted(&work(11));
+    next_hop.track_unattempted(&test_item(11));
     assert_eq!(next_hop.take_unattempted(5).len(), 1);
     next_hop.reset_backoff();
     next_hop.connection_ended(false, now);
-    assert!(!next_hop.claim(now), "others stand, and may be out of date");
+    assert!(
+        !next_hop.reserve_connection(now),
+        "others stand, and may be out of date"
+    );
 }
 
 #[test]
 fn manual_retry_ends_backoff_unless_host_requested_it() {
-    for (why, stays) in [
+    for (cause, stays) in [
         (PauseCause::Unreachable, false),
         (PauseCause::Refused, false),
         (PauseCause::Asked, true),
@@ -128,14 +131,14 @@ fn manual_retry_ends_backoff_unless_host_requested_it() {
             Arc::default(),
             now,
         );
-        let mut failures = (0..20).map(|_| next_hop.record_failure(why, "gone", now, 0));
+        let mut failures = (0..20).map(|_| next_hop.record_failure(cause, "gone", now, 0));
         let pause = failures
             .find_map(|pause| pause)
             .expect("it is dead by then");
         assert_eq!(
             next_hop.try_now(now),
             stays.then_some(pause.clone()),
-            "{why:?}"
+            "{cause:?}"
         );
         assert_eq!(next_hop.try_now(now + pause.duration), None);
     }

@@ -16,9 +16,9 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::stored;
-use super::table::{Entry, Table};
+use super::table::{Entry, PolicyTable};
 use crate::clock::now;
-use crate::connect::tls::Trust;
+use crate::connect::tls::TrustStore;
 
 /// Maximum concurrent TXT lookups and queue reads. `MAX_CONCURRENT_FETCHES` limits fetches. Each
 /// uses a socket.
@@ -29,7 +29,8 @@ const TXT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a lookup times out, mail waits only [`SHORT_TXT_TIMEOUT`] for further lookups during this
 /// period.
 const SHORT_TIMEOUT_PERIOD_MS: u64 = 5 * 60_000;
-/// Long enough for a response that was late last time and is now in the name server's cache.
+/// Shortened wait for the MTA-STS TXT record after an earlier lookup timed out. Long enough for a
+/// response that is now in the name server's cache.
 const SHORT_TXT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval for reading a domain's policy from the queue while no fetch is due.
 const READ_INTERVAL_MS: u64 = 5 * 60_000;
@@ -37,29 +38,29 @@ const READ_INTERVAL_MS: u64 = 5 * 60_000;
 const QUEUE_RETRY_MS: u64 = 60_000;
 
 /// The MTA-STS policies of the domains that this node has mail for.
-pub(crate) struct Policies {
+pub(crate) struct StsPolicies {
     queue: QueueClient,
     resolver: Resolver,
     proxies: Proxies,
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
     port: u16,
     /// Cancels running checks.
     abort: CancellationToken,
-    table: Mutex<Table>,
+    table: Mutex<PolicyTable>,
     lookups: Semaphore,
     fetches: Semaphore,
 }
 
-impl Policies {
+impl StsPolicies {
     pub(crate) fn new(
         queue: QueueClient,
         resolver: Resolver,
         proxies: Proxies,
-        trust: Arc<Trust>,
+        trust: Arc<TrustStore>,
         port: u16,
         abort: CancellationToken,
-    ) -> Arc<Policies> {
-        Arc::new(Policies {
+    ) -> Arc<StsPolicies> {
+        Arc::new(StsPolicies {
             queue,
             resolver,
             proxies,
@@ -107,13 +108,13 @@ impl Policies {
         let now_ms = self.now_ms();
         self.table
             .lock()
-            .with(domain, now_ms, |entry| change(entry, now_ms))
+            .with_entry(domain, now_ms, |entry| change(entry, now_ms))
     }
 
     /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.
     async fn check(self: Arc<Self>, domain: String, ready: CancellationToken) {
-        if let Some(due) = self.due(&domain, &ready).await {
-            if !due.is_news {
+        if let Some(due) = self.find_due_fetch(&domain, &ready).await {
+            if !due.is_new_or_changed {
                 ready.cancel();
             }
             self.fetch(&domain, due.id).await;
@@ -134,19 +135,22 @@ impl Policies {
     }
 
     /// Queries DNS and the queue, and returns the policy to fetch, if any.
-    async fn due(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
-        let (reads, is_silent) = self.with_entry(domain, |entry, now_ms| {
-            (entry.read_due_ms <= now_ms, now_ms < entry.silent_until_ms)
+    async fn find_due_fetch(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
+        let (reads, timed_out_recently) = self.with_entry(domain, |entry, now_ms| {
+            (
+                entry.read_due_ms <= now_ms,
+                now_ms < entry.short_timeout_until_ms,
+            )
         });
         let _permit = self.lookups.acquire().await;
         let read = async {
             if reads {
-                self.read(domain).await;
+                self.read_stored_policy(domain).await;
             }
         };
-        let mut txt_lookup = pin!(self.record(domain));
+        let mut txt_lookup = pin!(self.lookup_txt_record(domain));
         let soon = async {
-            match is_silent {
+            match timed_out_recently {
                 true => tokio::time::timeout(SHORT_TXT_TIMEOUT, &mut txt_lookup)
                     .await
                     .ok(),
@@ -165,18 +169,19 @@ impl Policies {
                 entry.cached.due_fetch(record.as_ref(), now_ms)
             })
         };
-        // Another node may have fetched it already.
-        if !reads && due()?.is_news {
-            self.read(domain).await;
+        // Before fetching a new policy, check whether another node has already stored it in the
+        // queue.
+        if !reads && due()?.is_new_or_changed {
+            self.read_stored_policy(domain).await;
         }
         due()
     }
 
-    async fn record(&self, domain: &str) -> Option<Record> {
+    async fn lookup_txt_record(&self, domain: &str) -> Option<Record> {
         let name = record_name(domain);
         let answer = tokio::time::timeout(TXT_TIMEOUT, self.resolver.txt(&name)).await;
         self.with_entry(domain, |entry, now_ms| {
-            entry.silent_until_ms = if answer.is_err() {
+            entry.short_timeout_until_ms = if answer.is_err() {
                 now_ms + SHORT_TIMEOUT_PERIOD_MS
             } else {
                 0
@@ -188,7 +193,7 @@ impl Policies {
         }
     }
 
-    async fn read(&self, domain: &str) {
+    async fn read_stored_policy(&self, domain: &str) {
         let found = stored::read(&self.queue, domain).await;
         if let Err(error) = &found {
             tracing::debug!(
@@ -232,12 +237,13 @@ impl Policies {
             Err(error) => error,
         };
         let mode = self.with_entry(domain, |entry, now_ms| {
-            entry.cached.fail(id, now_ms);
+            entry.cached.record_failure(id, now_ms);
             entry.cached.current(now_ms).map(|one| one.policy.mode)
         });
         let host = policy_host(domain);
         match mode {
-            // This may be an attack, so log a warning (RFC 8461 section 3.3).
+            // A failed refresh of an active policy may be an attack, so log a warning (RFC 8461
+            // section 3.3).
             Some(Mode::Enforce | Mode::Testing) => {
                 tracing::warn!(host, %error, "an MTA-STS policy cannot be refreshed; keeping the previous one until it expires");
             }

@@ -11,4 +11,4 @@ mod check;
 mod stored;
 mod table;
 
-pub(crate) use check::Policies;
+pub(crate) use check::StsPolicies;

@@ -40,8 +40,8 @@ pub(super) async fn read(
     if !records.available() {
         return Ok(None);
     }
-    let asked = records.get(records.known_shard_for(&key), vec![key]);
-    let found = match tokio::time::timeout(READ_TIMEOUT, asked).await {
+    let request = records.get(records.known_shard_for(&key), vec![key]);
+    let found = match tokio::time::timeout(READ_TIMEOUT, request).await {
         Ok(found) => found.map_err(ReadError::Call),
         Err(_) => Err(ReadError::Timeout),
     };

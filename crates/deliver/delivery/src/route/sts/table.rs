@@ -26,11 +26,11 @@ pub(super) struct Entry {
     pub(super) write_due_ms: Option<u64>,
     /// Until this time, mail waits only briefly for the TXT record, because the last lookup timed
     /// out.
-    pub(super) silent_until_ms: u64,
+    pub(super) short_timeout_until_ms: u64,
 }
 
 impl Entry {
-    fn octets(&self, now_ms: u64) -> usize {
+    fn size_bytes(&self, now_ms: u64) -> usize {
         let current = self.cached.current(now_ms);
         let patterns = current.into_iter().flat_map(|one| &one.policy.mx);
         ENTRY_BYTES + patterns.map(|mx| PATTERN_BYTES + mx.len()).sum::<usize>()
@@ -38,15 +38,15 @@ impl Entry {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct PolicyTable {
     entries: HashMap<Box<str>, Entry>,
     /// Estimated size, recomputed after each eviction.
     size_bytes: usize,
 }
 
-impl Table {
+impl PolicyTable {
     /// Calls `change` with a domain's entry, creating it if needed.
-    pub(super) fn with<T>(
+    pub(super) fn with_entry<T>(
         &mut self,
         domain: &str,
         now_ms: u64,
@@ -59,10 +59,10 @@ impl Table {
             self.size_bytes += ENTRY_BYTES;
             Entry::default()
         });
-        let before = entry.octets(now_ms);
+        let before = entry.size_bytes(now_ms);
         entry.used_ms = now_ms;
         let result = change(entry);
-        self.size_bytes = (self.size_bytes + entry.octets(now_ms)).saturating_sub(before);
+        self.size_bytes = (self.size_bytes + entry.size_bytes(now_ms)).saturating_sub(before);
         result
     }
 
@@ -85,7 +85,11 @@ impl Table {
     fn retain(&mut self, now_ms: u64, stays: impl Fn(&Entry) -> bool) {
         self.entries
             .retain(|_, entry| entry.checking.is_some() || stays(entry));
-        self.size_bytes = self.entries.values().map(|one| one.octets(now_ms)).sum();
+        self.size_bytes = self
+            .entries
+            .values()
+            .map(|one| one.size_bytes(now_ms))
+            .sum();
     }
 }
 
@@ -106,11 +110,11 @@ mod tests {
             at_ms: 0,
             policy: Arc::new(Policy::parse(text).unwrap()),
         };
-        let mut table = Table::default();
-        table.with("a.test", 0, |entry| entry.cached.replace(fetched));
+        let mut table = PolicyTable::default();
+        table.with_entry("a.test", 0, |entry| entry.cached.replace(fetched));
         let room = TABLE_BYTES_MAX / ENTRY_BYTES;
         for n in 0..room as u64 + 1_000 {
-            table.with(&format!("d{n}.test"), n, |_| ());
+            table.with_entry(&format!("d{n}.test"), n, |_| ());
         }
         assert!(table.entries.len() < room);
         let later = 3_600_000;

@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 pub struct Ca(CertifiedIssuer<'static, KeyPair>);
 
-/// A host's certificate, its issuer's if it sends that, and a key.
+/// A test server's certificate chain, private key and TLS version.
 pub struct Chain {
     pub certificates: Vec<CertificateDer<'static>>,
     key: KeyPair,
@@ -32,14 +32,14 @@ impl Ca {
     }
 
     pub fn issue(&self, name: &str) -> Chain {
-        self.until(name, 2999)
+        self.issue_expiring_in(name, 2999)
     }
 
-    pub fn expired(&self, name: &str) -> Chain {
-        self.until(name, 2001)
+    pub fn issue_expired(&self, name: &str) -> Chain {
+        self.issue_expiring_in(name, 2001)
     }
 
-    fn until(&self, name: &str, year: i32) -> Chain {
+    fn issue_expiring_in(&self, name: &str, year: i32) -> Chain {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();

@@ -7,7 +7,7 @@ use sasl::server::{Exchange, Login, Step};
 use sasl::{Mechanism, SALT_BYTES, Verifier, line};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
-use super::remote::RemoteState;
+use super::remote::FakeSmtpState;
 
 #[derive(Default)]
 pub struct Accounts {
@@ -18,11 +18,11 @@ pub struct Accounts {
     /// Valid passwords and tokens, by username.
     pub secrets: HashMap<&'static str, String>,
     /// Each login attempt: username, mechanism and success.
-    pub tried: Vec<(String, Mechanism, bool)>,
+    pub attempts: Vec<(String, Mechanism, bool)>,
 }
 
 impl Accounts {
-    pub fn of<const N: usize>(
+    pub fn new<const N: usize>(
         mechanisms: &'static str,
         accounts: [(&'static str, &str); N],
     ) -> Accounts {
@@ -32,19 +32,19 @@ impl Accounts {
             secrets: accounts
                 .map(|(authenticated_user, secret)| (authenticated_user, secret.to_owned()))
                 .into(),
-            tried: Vec::new(),
+            attempts: Vec::new(),
         }
     }
 
     /// Returns the AUTH line of the EHLO reply.
-    pub fn offer(&self) -> String {
+    pub fn ehlo_auth_line(&self) -> String {
         match self.mechanisms {
             "" => String::new(),
             mechanisms => format!("250-AUTH {mechanisms}\r\n"),
         }
     }
 
-    fn good(&self, login: &Login) -> bool {
+    fn is_valid(&self, login: &Login) -> bool {
         let secret = self.secrets.get(login.username());
         match login {
             Login::Password { password, .. } => secret.is_some_and(|one| one == password.expose()),
@@ -57,7 +57,7 @@ impl Accounts {
 
 /// Runs the exchange after `AUTH`. Returns the username, or an empty string if rejected.
 pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
-    seen: &Mutex<RemoteState>,
+    seen: &Mutex<FakeSmtpState>,
     command: &str,
     socket: &mut BufReader<S>,
 ) -> Option<String> {
@@ -66,13 +66,13 @@ pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
     let mut exchange = Exchange::new(mechanism);
     let mut step = match words.next() {
         Some(initial) => exchange.response(&line::decode(initial)?).ok()?,
-        None => Step::Challenge(exchange.opening()),
+        None => Step::Challenge(exchange.initial_challenge()),
     };
     let mut authenticated_user = String::new();
     loop {
         step = match step {
-            Step::Challenge(octets) => {
-                let challenge = format!("334 {}\r\n", line::encode(&octets).expose());
+            Step::Challenge(bytes) => {
+                let challenge = format!("334 {}\r\n", line::encode(&bytes).expose());
                 socket.write_all(challenge.as_bytes()).await.ok()?;
                 let mut response = String::new();
                 socket.read_line(&mut response).await.ok()?;
@@ -87,10 +87,10 @@ pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
             }
             Step::Ask(login) => {
                 let accounts = &mut seen.lock().accounts;
-                let good = accounts.good(&login) && accounts.unusable != Some(mechanism);
+                let good = accounts.is_valid(&login) && accounts.unusable != Some(mechanism);
                 authenticated_user = login.username().to_owned();
                 accounts
-                    .tried
+                    .attempts
                     .push((authenticated_user.clone(), mechanism, good));
                 match good {
                     true => exchange.accepted(),

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use delivery::{Config, Credential, Credentials, SigningKeys};
 use dns::{Resolver, Scripted};
-use resource::{Catalog, DeliverySettings, ProcessName};
+use resource::{Catalog, DeliverySettings, ProcessHostnames};
 use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
 use rustls_pki_types::PrivateKeyDer;
@@ -25,11 +25,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use queue::FakeQueue;
-use remote::{Action, Remote};
+use remote::{Action, FakeSmtpServer};
 
-/// Long enough for any step on a busy machine.
+/// Timeout for test steps, long enough for any step on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The reply timeout for next hops.
+/// Short timeout for next-hop connections and replies, so that tests with hanging hosts finish
+/// quickly.
 pub const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub struct TestEnv {
@@ -49,7 +50,7 @@ pub struct TestEnv {
     hosts: u8,
 }
 
-/// A port that is free on every loopback address.
+/// Returns a port that is free on every loopback address.
 fn port() -> u16 {
     free_port::free_port_on(&[std::net::Ipv4Addr::UNSPECIFIED.into()]).unwrap()
 }
@@ -79,7 +80,7 @@ impl TestEnv {
     }
 
     /// Sets the catalog for new nodes. `PORT` is replaced with the next hops' port.
-    pub fn declare(&mut self, text: &str) {
+    pub fn load_manifests(&mut self, text: &str) {
         let text = text.replace("PORT", &self.port.to_string());
         self.catalog = resource::load_dir(vec![("t.yaml".into(), text)]).unwrap();
     }
@@ -89,7 +90,7 @@ impl TestEnv {
             connect_timeout: SHORT_REPLY_TIMEOUT,
             reply_timeout: SHORT_REPLY_TIMEOUT,
             final_reply_timeout: SHORT_REPLY_TIMEOUT,
-            drain: Duration::from_secs(5),
+            drain_timeout: Duration::from_secs(5),
             ..DeliverySettings::default()
         };
         Config {
@@ -97,7 +98,7 @@ impl TestEnv {
             settings: Some(settings),
             ..Config::new(
                 "d1",
-                ProcessName::explicit("relay.test"),
+                ProcessHostnames::explicit("relay.test"),
                 self.dir.path().join("data"),
             )
         }
@@ -114,8 +115,8 @@ impl TestEnv {
     }
 
     /// Starts a delivery node and waits until it has its lease sessions.
-    pub async fn node(&self, config: Config) -> RunningNode {
-        let running = self.start(config);
+    pub async fn start_node(&self, config: Config) -> RunningNode {
+        let running = self.spawn_node(config);
         let mut ready = running.ready.clone();
         tokio::time::timeout(TEST_TIMEOUT, ready.wait_for(|ready| *ready))
             .await
@@ -124,7 +125,7 @@ impl TestEnv {
         running
     }
 
-    pub fn start(&self, config: Config) -> RunningNode {
+    pub fn spawn_node(&self, config: Config) -> RunningNode {
         let client = QueueClient::new(ClientConfig {
             endpoints: vec![self.queue.address.clone()],
             tls: tls(self.dir.path(), Role::Delivery, "pool"),
@@ -152,40 +153,40 @@ impl TestEnv {
     }
 
     /// Starts a next hop named `host` on its own address.
-    pub async fn remote(
+    pub async fn start_host(
         &mut self,
         host: &str,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
-        let address = self.address(host);
-        Remote::start(address, script).await
+    ) -> FakeSmtpServer {
+        let address = self.allocate_address(host);
+        FakeSmtpServer::start(address, script).await
     }
 
     /// Starts the only MX host of `domain`, offering STARTTLS with this certificate.
-    pub async fn tls_domain(
+    pub async fn start_tls_mx_host(
         &mut self,
         domain: &str,
         certificate: &Certificate,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
+    ) -> FakeSmtpServer {
         let host = format!("mx.{domain}");
-        self.mx(domain, &[(10, &host)]);
-        self.tls_remote(&host, certificate, script).await
+        self.set_mx(domain, &[(10, &host)]);
+        self.start_tls_host(&host, certificate, script).await
     }
 
     /// Starts a next hop named `host` on its own address, offering STARTTLS with this certificate.
-    pub async fn tls_remote(
+    pub async fn start_tls_host(
         &mut self,
         host: &str,
         certificate: &Certificate,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
-        let address = self.address(host);
-        Remote::with(address, Some(certificate.acceptor()), script).await
+    ) -> FakeSmtpServer {
+        let address = self.allocate_address(host);
+        FakeSmtpServer::start_with_tls(address, Some(certificate.acceptor()), script).await
     }
 
     /// Allocates a loopback address for `host` and adds it to DNS.
-    pub fn address(&mut self, host: &str) -> SocketAddr {
+    pub fn allocate_address(&mut self, host: &str) -> SocketAddr {
         self.hosts += 1;
         let ip = IpAddr::from([127, 0, 0, self.hosts]);
         let found = dns::AddressAnswer::Found(vec![ip]);
@@ -194,34 +195,34 @@ impl TestEnv {
     }
 
     /// Sets a Secret to this username and password.
-    pub fn secret(&self, name: &str, username: &str, password: &str) {
+    pub fn set_secret(&self, name: &str, username: &str, password: &str) {
         let credential = Credential {
             username: username.into(),
             password: password.into(),
             ..Credential::default()
         };
-        self.credential(name, credential);
+        self.set_credential(name, credential);
     }
 
     /// Sets a Secret to a full credential.
-    pub fn credential(&self, name: &str, credential: Credential) {
+    pub fn set_credential(&self, name: &str, credential: Credential) {
         self.credentials.send_modify(|all| {
             Arc::make_mut(all).insert(name.into(), credential);
         });
     }
 
     /// Starts the only MX host of `domain`.
-    pub async fn domain(
+    pub async fn start_mx_host(
         &mut self,
         domain: &str,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
+    ) -> FakeSmtpServer {
         let host = format!("mx.{domain}");
-        self.mx(domain, &[(10, &host)]);
-        self.remote(&host, script).await
+        self.set_mx(domain, &[(10, &host)]);
+        self.start_host(&host, script).await
     }
 
-    pub fn mx(&self, domain: &str, records: &[(u16, &str)]) {
+    pub fn set_mx(&self, domain: &str, records: &[(u16, &str)]) {
         let records = records
             .iter()
             .map(|(preference, host)| (*preference, host.to_string()));
@@ -234,7 +235,7 @@ impl TestEnv {
 pub struct Certificate(pub rcgen::CertifiedKey<rcgen::KeyPair>);
 
 impl Certificate {
-    pub fn of(name: &str) -> Certificate {
+    pub fn self_signed(name: &str) -> Certificate {
         Certificate(rcgen::generate_simple_self_signed([name.to_owned()]).unwrap())
     }
 
@@ -276,7 +277,7 @@ fn tls(dir: &Path, role: Role, name: &str) -> Arc<NodeTls> {
     Arc::new(NodeTls::load(&out).unwrap())
 }
 
-/// The verdict for each recipient.
+/// Returns the verdict of each recipient result.
 pub fn verdicts(results: &[proto::v1::RecipientResult]) -> Vec<proto::v1::Verdict> {
     results.iter().map(|one| one.verdict()).collect()
 }

@@ -13,12 +13,12 @@ use tokio_rustls::TlsAcceptor;
 
 use super::TestEnv;
 use super::chains::{Ca, Chain};
-use super::remote::{Action, Remote};
+use super::remote::{Action, FakeSmtpServer};
 
 pub const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
 
 pub struct TlsPolicyEnv {
-    pub world: TestEnv,
+    pub base: TestEnv,
     /// The CA that nodes trust.
     pub ca: Ca,
 }
@@ -26,16 +26,16 @@ pub struct TlsPolicyEnv {
 /// An HTTPS server with a fixed response.
 #[derive(Clone, Default)]
 pub struct PolicyHost {
-    answer: Arc<Mutex<String>>,
+    response: Arc<Mutex<String>>,
     /// The header of each request so far.
     pub requests: Arc<Mutex<Vec<String>>>,
 }
 
 /// The expected outcome for a message.
 #[derive(Clone, Copy, Debug)]
-pub enum Expected {
+pub enum ExpectedDelivery {
     /// Delivered over TLS, with a TLS description ending in this text.
-    Secured(&'static str),
+    DeliveredOverTls(&'static str),
     /// Delivered in plaintext, with a result ending in this text.
     Clear(&'static str),
     /// Deferred without being offered to the host, with this enhanced code and these text
@@ -43,21 +43,23 @@ pub enum Expected {
     Waits(&'static str, &'static [&'static str]),
 }
 
-impl Expected {
-    pub fn check(self, name: &str, result: &RecipientResult, remote: &Remote) {
-        let under_tls: Vec<bool> = remote.taken().iter().map(|taken| taken.tls).collect();
+impl ExpectedDelivery {
+    pub fn check(self, name: &str, result: &RecipientResult, remote: &FakeSmtpServer) {
+        let under_tls: Vec<bool> = remote.accepted().iter().map(|taken| taken.tls).collect();
         let is_right = match self {
-            Expected::Secured(end) => under_tls == [true] && result.tls.ends_with(end),
-            Expected::Clear(end) => {
+            ExpectedDelivery::DeliveredOverTls(end) => {
+                under_tls == [true] && result.tls.ends_with(end)
+            }
+            ExpectedDelivery::Clear(end) => {
                 under_tls == [false] && result.tls.is_empty() && result.text.ends_with(end)
             }
-            Expected::Waits(enhanced, parts) => {
-                let says_all = parts.iter().all(|part| result.text.contains(part));
-                remote.count("MAIL") == 0 && result.enhanced == enhanced && says_all
+            ExpectedDelivery::Waits(enhanced, parts) => {
+                let contains_all = parts.iter().all(|part| result.text.contains(part));
+                remote.count("MAIL") == 0 && result.enhanced == enhanced && contains_all
             }
         };
         let verdict = match self {
-            Expected::Waits(..) => Verdict::Deferred,
+            ExpectedDelivery::Waits(..) => Verdict::Deferred,
             _ => Verdict::Delivered,
         };
         assert!(
@@ -82,44 +84,45 @@ pub fn ok_response(body: &str) -> String {
 impl TlsPolicyEnv {
     pub async fn new() -> TlsPolicyEnv {
         let (world, ca) = (TestEnv::new().await, Ca::new("known"));
-        world.queue.keep_records();
+        world.queue.enable_records();
         std::fs::write(world.dir.path().join("known.pem"), ca.pem()).unwrap();
-        TlsPolicyEnv { world, ca }
+        TlsPolicyEnv { base: world, ca }
     }
 
     pub fn config(&self) -> Config {
         Config {
-            tls_ca: Some(self.world.dir.path().join("known.pem")),
-            policy_port: self.world.port,
-            ..self.world.long_timeout_config()
+            tls_ca: Some(self.base.dir.path().join("known.pem")),
+            policy_port: self.base.port,
+            ..self.base.long_timeout_config()
         }
     }
 
     /// Starts a mail server that accepts everything. It offers STARTTLS if given a chain.
-    pub async fn host(&mut self, name: &str, chain: Option<&Chain>) -> Remote {
-        let address = self.world.address(name);
-        Remote::with(address, chain.map(Chain::acceptor), |_, _| Action::Normal).await
+    pub async fn start_host(&mut self, name: &str, chain: Option<&Chain>) -> FakeSmtpServer {
+        let address = self.base.allocate_address(name);
+        FakeSmtpServer::start_with_tls(address, chain.map(Chain::acceptor), |_, _| Action::Normal)
+            .await
     }
 
-    pub fn announce(&self, domain: &str, id: &str) {
+    pub fn set_sts_txt_record(&self, domain: &str, id: &str) {
         let record = format!("v=STSv1; id={id}").into_bytes();
         let name = format!("_mta-sts.{domain}");
-        self.world.dns.set_txt(&name, Answer::Found(vec![record]));
+        self.base.dns.set_txt(&name, Answer::Found(vec![record]));
     }
 
-    /// Announces a policy and serves it.
-    pub async fn publish(&mut self, domain: &str, mode: &str, mx: &str) -> PolicyHost {
+    /// Publishes an MTA-STS TXT record for `domain` and starts an HTTPS server for its policy.
+    pub async fn publish_policy(&mut self, domain: &str, mode: &str, mx: &str) -> PolicyHost {
         let chain = self.ca.issue(&format!("mta-sts.{domain}"));
-        self.announce(domain, "1");
+        self.set_sts_txt_record(domain, "1");
         self.policy_host(domain, &chain, &ok_response(&policy(mode, mx)))
             .await
     }
 
-    pub async fn policy_host(&mut self, domain: &str, chain: &Chain, answer: &str) -> PolicyHost {
-        let address = self.world.address(&format!("mta-sts.{domain}"));
+    pub async fn policy_host(&mut self, domain: &str, chain: &Chain, response: &str) -> PolicyHost {
+        let address = self.base.allocate_address(&format!("mta-sts.{domain}"));
         let listener = TcpListener::bind(address).await.unwrap();
         let host = PolicyHost::default();
-        host.set_response(answer);
+        host.set_response(response);
         let (serving, acceptor) = (host.clone(), chain.acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -131,14 +134,14 @@ impl TlsPolicyEnv {
 
     /// Sends one message and returns the result of its first attempt.
     pub async fn send(&self, domain: &str) -> RecipientResult {
-        let id = self.world.queue.append(domain, &["a"], BODY);
-        self.world.queue.results(id, 0).await.remove(0)
+        let id = self.base.queue.append(domain, &["a"], BODY);
+        self.base.queue.results(id, 0).await.remove(0)
     }
 }
 
 impl PolicyHost {
-    pub fn set_response(&self, answer: &str) {
-        *self.answer.lock() = answer.into();
+    pub fn set_response(&self, response: &str) {
+        *self.response.lock() = response.into();
     }
 
     pub fn fetches(&self) -> usize {
@@ -150,8 +153,8 @@ impl PolicyHost {
         let mut request = String::new();
         while stream.read_line(&mut request).await.ok()? > 2 {}
         self.requests.lock().push(request);
-        let answer = self.answer.lock().clone();
-        stream.write_all(answer.as_bytes()).await.ok()?;
+        let response = self.response.lock().clone();
+        stream.write_all(response.as_bytes()).await.ok()?;
         stream.shutdown().await.ok()
     }
 }

@@ -1,5 +1,5 @@
-//! A fake queue node with one shard. It leases a test's messages while it has credit, answers
-//! keepalives unless muted, and records settles.
+//! A fake queue node with one shard. It leases a test's messages while the delivery node has
+//! flow-control credit, answers keepalives unless told not to, and records settle requests.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::eventually;
 #[derive(Default)]
 pub struct FakeQueueState {
     waiting: VecDeque<Handout>,
-    /// The latest handout and lease token of each message.
+    /// The latest leased item and lease token of each message.
     pub leased: HashMap<Ulid, (Handout, u64)>,
     pub settled: Vec<SettleRequest>,
     pub released: Vec<Ulid>,
@@ -32,7 +32,7 @@ pub struct FakeQueueState {
     pub windows: Vec<DestinationWindow>,
     bodies: HashMap<Ulid, Bytes>,
     pub fetches: usize,
-    /// The number of coming fetches that find no body.
+    /// Number of upcoming Fetch requests that return no data.
     pub failing_fetches: usize,
     /// Recipients reserved today, by account.
     reserved: HashMap<String, u32>,
@@ -77,13 +77,14 @@ impl FakeQueue {
     }
 
     /// Upgrades the cluster format so that it supports records.
-    pub fn keep_records(&self) {
+    pub fn enable_records(&self) {
         let raise =
             |topology: &mut Topology| topology.state_machine = proto::version::STATE_MACHINE;
         self.topology.send_modify(raise);
     }
 
-    /// Appends a message to `domain` and hands it out when there is credit.
+    /// Queues a message to `domain`. It is leased as soon as the delivery node has flow-control
+    /// credit.
     pub fn append(&self, domain: &str, recipients: &[&str], body: impl Into<Bytes>) -> Ulid {
         self.append_with(domain, recipients, body, |_| {})
     }
@@ -159,7 +160,8 @@ impl FakeQueue {
         state.hand_out();
     }
 
-    /// Hands the item out for its next attempt, without the recipients that have a final result.
+    /// Leases the item again for its next attempt, with only the recipients that `results`
+    /// deferred.
     pub fn retry_deferred(&self, id: Ulid, results: &[RecipientResult]) {
         let mut state = self.state.lock();
         let (mut handout, _) = state.leased[&id].clone();
@@ -215,8 +217,8 @@ impl FakeQueueState {
         asked.for_each(|what| self.handle_request(what));
     }
 
-    fn handle_request(&mut self, asked: Asked) {
-        match asked {
+    fn handle_request(&mut self, request: Asked) {
+        match request {
             Asked::Hello(_) | Asked::Extend(_) | Asked::Limited(_) => {}
             Asked::Open(open) => {
                 let kept = open.holding.iter().filter(|held| held.past_dot).cloned();
@@ -320,11 +322,11 @@ impl fake_queue::Script for QueueScript {
 
     fn reserve(
         &self,
-        asked: ReserveRecipientsRequest,
+        request: ReserveRecipientsRequest,
     ) -> Result<ReserveRecipientsResponse, Status> {
         let mut state = self.0.lock();
-        let reserved = state.reserved.entry(asked.account).or_default();
-        let granted = asked.wanted.min(asked.limit - *reserved);
+        let reserved = state.reserved.entry(request.account).or_default();
+        let granted = request.wanted.min(request.limit - *reserved);
         *reserved += granted;
         Ok(ReserveRecipientsResponse {
             granted,
@@ -333,14 +335,14 @@ impl fake_queue::Script for QueueScript {
         })
     }
 
-    fn get_records(&self, asked: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
+    fn get_records(&self, request: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
         let mut state = self.0.lock();
         if state.refuses_records {
             return Err(Status::permission_denied("the test refuses records"));
         }
         let is_policy = |key: &&Bytes| key.starts_with(b"mta-sts/");
-        state.record_reads += asked.keys.iter().filter(is_policy).count();
-        let records = asked.keys.into_iter().filter_map(|key| {
+        state.record_reads += request.keys.iter().filter(is_policy).count();
+        let records = request.keys.into_iter().filter_map(|key| {
             let (value, expires_ms) = state.records.get(&key)?.clone();
             Some(Record {
                 key,
@@ -355,12 +357,12 @@ impl fake_queue::Script for QueueScript {
         })
     }
 
-    fn write_records(&self, asked: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
+    fn write_records(&self, request: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
         let mut state = self.0.lock();
         if state.refuses_records {
             return Err(Status::permission_denied("the test refuses records"));
         }
-        for write in asked.writes {
+        for write in request.writes {
             state
                 .records
                 .insert(write.key, (write.value.unwrap(), write.expires_ms));
@@ -371,18 +373,18 @@ impl fake_queue::Script for QueueScript {
         })
     }
 
-    fn fetch(&self, asked: FetchRequest) -> Result<FetchResponse, Status> {
+    fn fetch(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
         let mut state = self.0.lock();
         state.fetches += 1;
         if state.failing_fetches > 0 {
             state.failing_fetches -= 1;
             return Ok(FetchResponse::default());
         }
-        let body = ulid(&asked.message).and_then(|id| state.bodies.get(&id));
+        let body = ulid(&request.message).and_then(|id| state.bodies.get(&id));
         let body = body.ok_or_else(|| Status::not_found("no such body"))?;
         let (from, to) = (
-            asked.offset as usize,
-            asked.offset as usize + asked.length as usize,
+            request.offset as usize,
+            request.offset as usize + request.length as usize,
         );
         let data = body.slice(from.min(body.len())..to.min(body.len()));
         Ok(FetchResponse {

@@ -29,7 +29,7 @@ pub enum Action {
     Late(std::time::Duration),
 }
 
-pub fn say(line: &str) -> Action {
+pub fn reply_with(line: &str) -> Action {
     Action::Reply(line.into())
 }
 
@@ -50,17 +50,17 @@ pub struct AcceptedMessage {
 }
 
 #[derive(Default)]
-pub struct RemoteState {
-    pub taken: Vec<AcceptedMessage>,
-    /// Verbs in the order they came.
+pub struct FakeSmtpState {
+    pub accepted: Vec<AcceptedMessage>,
+    /// The SMTP steps that the server has seen, in order.
     pub verbs: Vec<String>,
     pub connections: usize,
     pub open: usize,
-    pub open_max: usize,
+    pub peak_connections: usize,
     /// Maximum concurrent connections. Further ones are rejected.
-    pub open_allowed: Option<usize>,
+    pub max_connections: Option<usize>,
     /// Whether excess connections are greeted and rejected at MAIL instead.
-    pub full_at_mail: bool,
+    pub reject_excess_at_mail: bool,
     /// The number of excess connections rejected.
     pub rejected_connections: usize,
     /// Whether to reject a second message on a connection.
@@ -78,33 +78,33 @@ type Rules = dyn Fn(&str, &AcceptedMessage) -> Option<&'static str> + Send;
 type Script = dyn Fn(&str, usize) -> Action + Send + Sync;
 
 #[derive(Clone)]
-pub struct Remote {
+pub struct FakeSmtpServer {
     pub address: SocketAddr,
-    pub seen: Arc<Mutex<RemoteState>>,
+    pub state: Arc<Mutex<FakeSmtpState>>,
     script: Arc<Script>,
     /// If set, STARTTLS is offered.
     tls: Option<TlsAcceptor>,
 }
 
-impl Remote {
+impl FakeSmtpServer {
     /// Starts a server. The script receives each step's name and how often it occurred before.
     pub async fn start(
         address: SocketAddr,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
-        Remote::with(address, None, script).await
+    ) -> FakeSmtpServer {
+        FakeSmtpServer::start_with_tls(address, None, script).await
     }
 
     /// Starts a server that offers STARTTLS if `tls` is set.
-    pub async fn with(
+    pub async fn start_with_tls(
         address: SocketAddr,
         tls: Option<TlsAcceptor>,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-    ) -> Remote {
+    ) -> FakeSmtpServer {
         let listener = TcpListener::bind(address).await.unwrap();
-        let remote = Remote {
+        let remote = FakeSmtpServer {
             address,
-            seen: Arc::default(),
+            state: Arc::default(),
             script: Arc::new(script),
             tls,
         };
@@ -114,26 +114,26 @@ impl Remote {
                 let remote = accepting.clone();
                 tokio::spawn(async move {
                     let number = {
-                        let mut seen = remote.seen.lock();
+                        let mut seen = remote.state.lock();
                         seen.connections += 1;
                         seen.open += 1;
-                        seen.open_max = seen.open_max.max(seen.open);
+                        seen.peak_connections = seen.peak_connections.max(seen.open);
                         seen.connections - 1
                     };
                     remote.serve_connection(socket, number).await;
-                    remote.seen.lock().open -= 1;
+                    remote.state.lock().open -= 1;
                 });
             }
         });
         remote
     }
 
-    pub fn taken(&self) -> Vec<AcceptedMessage> {
-        self.seen.lock().taken.clone()
+    pub fn accepted(&self) -> Vec<AcceptedMessage> {
+        self.state.lock().accepted.clone()
     }
 
     pub fn count(&self, verb: &str) -> usize {
-        self.seen
+        self.state
             .lock()
             .verbs
             .iter()
@@ -143,14 +143,14 @@ impl Remote {
 
     /// Performs the scripted action for a step. Returns whether the reply was positive, or `None`
     /// to close the connection.
-    async fn act<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn run_step<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         verb: &str,
         good: &str,
         socket: &mut BufReader<S>,
     ) -> Option<bool> {
         let nth = {
-            let mut seen = self.seen.lock();
+            let mut seen = self.state.lock();
             let nth = seen.verbs.iter().filter(|seen| *seen == verb).count();
             seen.verbs.push(verb.into());
             nth
@@ -161,8 +161,8 @@ impl Remote {
             Action::Disconnect => return None,
             Action::Hang => std::future::pending().await,
             Action::Flood => {
-                let octets = vec![b'x'; 64 * 1024];
-                while socket.get_mut().write_all(&octets).await.is_ok() {}
+                let bytes = vec![b'x'; 64 * 1024];
+                while socket.get_mut().write_all(&bytes).await.is_ok() {}
                 return None;
             }
             Action::Late(time) => {
@@ -178,17 +178,18 @@ impl Remote {
         Some(line.starts_with(['2', '3']))
     }
 
-    /// The refusal of [`RemoteState::rules`], or else `good`.
+    /// Returns the rejection from [`FakeSmtpState::rules`] for this step, or `good` if there is
+    /// none.
     fn reply_for(&self, verb: &str, taken: &AcceptedMessage, good: &'static str) -> &'static str {
-        let seen = self.seen.lock();
+        let seen = self.state.lock();
         let refusal = seen.rules.as_ref().and_then(|rules| rules(verb, taken));
         refusal.unwrap_or(good)
     }
 
     /// Returns whether the connection limit is exceeded, and counts the rejection.
     fn is_full(&self) -> bool {
-        let mut seen = self.seen.lock();
-        let full = seen.open_allowed.is_some_and(|most| seen.open > most);
+        let mut seen = self.state.lock();
+        let full = seen.max_connections.is_some_and(|most| seen.open > most);
         seen.rejected_connections += usize::from(full);
         full
     }
@@ -196,24 +197,27 @@ impl Remote {
     async fn serve_connection(&self, socket: TcpStream, connection: usize) -> Option<()> {
         let mut socket = BufReader::new(socket);
         let full = self.is_full();
-        let at_mail = self.seen.lock().full_at_mail;
+        let at_mail = self.state.lock().reject_excess_at_mail;
         if full && !at_mail {
             let line = b"421 4.7.0 too many connections\r\n";
             socket.get_mut().write_all(line).await.ok()?;
             return None;
         }
-        if !self.act("CONNECT", "220 remote.test", &mut socket).await? {
+        if !self
+            .run_step("CONNECT", "220 remote.test", &mut socket)
+            .await?
+        {
             return None;
         }
-        let plain = self.converse(socket, connection, false, full).await?;
+        let plain = self.run_session(socket, connection, false, full).await?;
         // The script may sabotage the handshake after STARTTLS was accepted.
         match (self.script)("TLS", self.count("STARTTLS") - 1) {
             Action::Normal => {}
-            // Respond to the client's first flight with these bytes.
-            Action::Reply(octets) => {
+            // Reply to the ClientHello with these raw bytes instead of performing the handshake.
+            Action::Reply(bytes) => {
                 let mut socket = plain.into_inner();
                 let _ = socket.read(&mut [0; 4096]).await.ok()?;
-                socket.write_all(octets.as_bytes()).await.ok()?;
+                socket.write_all(bytes.as_bytes()).await.ok()?;
                 let _ = socket.read(&mut [0; 4096]).await.ok()?;
                 return None;
             }
@@ -221,19 +225,19 @@ impl Remote {
         }
         let tls = self.tls.as_ref()?.accept(plain.into_inner()).await.ok()?;
         let socket = BufReader::new(tls);
-        self.converse(socket, connection, true, full).await?;
+        self.run_session(socket, connection, true, full).await?;
         None
     }
 
     /// Runs the SMTP dialogue. Returns the socket if a TLS handshake should follow.
-    async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn run_session<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut socket: BufReader<S>,
         connection: usize,
         tls: bool,
         full: bool,
     ) -> Option<BufReader<S>> {
-        let auth = self.seen.lock().accounts.offer();
+        let auth = self.state.lock().accounts.ehlo_auth_line();
         let offer = match self.tls.is_some() && !tls {
             true => "250-remote.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 8BITMIME".into(),
             false => format!("250-remote.test\r\n{auth}250-PIPELINING\r\n250 8BITMIME"),
@@ -250,13 +254,13 @@ impl Remote {
             username: String::new(),
         };
         let mut taken = empty();
-        let mut brought = false;
+        let mut has_accepted = false;
         loop {
             let mut line = String::new();
             if socket.read_line(&mut line).await.ok()? == 0 {
                 return None;
             }
-            if self.seen.lock().drops_pipelined {
+            if self.state.lock().drops_pipelined {
                 let more = socket.buffer().len();
                 socket.consume(more);
             }
@@ -264,26 +268,32 @@ impl Remote {
             let path =
                 |line: &str| line[line.find('<').unwrap() + 1..line.find('>').unwrap()].to_string();
             match line.split(' ').next().unwrap() {
-                "EHLO" => drop(self.act("EHLO", &offer, &mut socket).await?),
+                "EHLO" => drop(self.run_step("EHLO", &offer, &mut socket).await?),
                 "LHLO" => {
                     lmtp = true;
-                    self.act("LHLO", &offer, &mut socket).await?;
+                    self.run_step("LHLO", &offer, &mut socket).await?;
                 }
                 "AUTH" => {
-                    self.seen.lock().verbs.push("AUTH".into());
-                    username = login::handle_auth(&self.seen, line, &mut socket).await?;
+                    self.state.lock().verbs.push("AUTH".into());
+                    username = login::handle_auth(&self.state, line, &mut socket).await?;
                 }
                 "STARTTLS" => {
-                    if self.act("STARTTLS", "220 go ahead", &mut socket).await? {
+                    if self
+                        .run_step("STARTTLS", "220 go ahead", &mut socket)
+                        .await?
+                    {
                         return Some(socket);
                     }
                 }
-                "HELO" => drop(self.act("HELO", "250 remote.test", &mut socket).await?),
+                "HELO" => drop(
+                    self.run_step("HELO", "250 remote.test", &mut socket)
+                        .await?,
+                ),
                 "MAIL" if full => {
                     let line = b"450 4.7.1 too many concurrent connections\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
                 }
-                "MAIL" if brought && self.seen.lock().one_message_per_connection => {
+                "MAIL" if has_accepted && self.state.lock().one_message_per_connection => {
                     taken = empty();
                     let line = b"503 5.5.1 nested MAIL command\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
@@ -292,7 +302,7 @@ impl Remote {
                     taken = empty();
                     taken.from = path(line);
                     let reply = self.reply_for("MAIL", &taken, "250 2.1.0 ok");
-                    if self.act("MAIL", reply, &mut socket).await? {
+                    if self.run_step("MAIL", reply, &mut socket).await? {
                         taken.mail = line.to_owned();
                         taken.username = username.clone();
                     }
@@ -306,7 +316,7 @@ impl Remote {
                 }
                 "RCPT" => {
                     let reply = self.reply_for("RCPT", &taken, "250 2.1.5 ok");
-                    if self.act("RCPT", reply, &mut socket).await? {
+                    if self.run_step("RCPT", reply, &mut socket).await? {
                         taken.to.push(path(line));
                     }
                 }
@@ -318,27 +328,27 @@ impl Remote {
                         .ok()?;
                 }
                 "DATA" => {
-                    if self.act("DATA", "354 go on", &mut socket).await? {
+                    if self.run_step("DATA", "354 go on", &mut socket).await? {
                         if (self.script)("CONTENT", self.count("DATA") - 1) != Action::Normal {
                             let mut some = [0; 4096];
                             socket.read_exact(&mut some).await.ok()?;
-                            self.act("CONTENT", "", &mut socket).await?;
+                            self.run_step("CONTENT", "", &mut socket).await?;
                             return None;
                         }
-                        taken.body = content(&mut socket).await?;
+                        taken.body = read_content(&mut socket).await?;
                         let reply = self.reply_for("DOT", &taken, "250 2.0.0 taken");
                         if lmtp {
                             let mut to = Vec::new();
                             for one in std::mem::take(&mut taken.to) {
-                                if self.act("DOT", "250 2.0.0 taken", &mut socket).await? {
+                                if self.run_step("DOT", "250 2.0.0 taken", &mut socket).await? {
                                     to.push(one);
                                 }
                             }
                             taken.to = to;
-                            self.seen.lock().taken.push(taken.clone());
-                        } else if self.act("DOT", reply, &mut socket).await? {
-                            self.seen.lock().taken.push(taken.clone());
-                            brought = true;
+                            self.state.lock().accepted.push(taken.clone());
+                        } else if self.run_step("DOT", reply, &mut socket).await? {
+                            self.state.lock().accepted.push(taken.clone());
+                            has_accepted = true;
                         }
                     }
                 }
@@ -346,13 +356,15 @@ impl Remote {
                     let mut chunk = vec![0; line.split(' ').nth(1).unwrap().parse().unwrap()];
                     socket.read_exact(&mut chunk).await.ok()?;
                     taken.body.append(&mut chunk);
-                    let is_taken = self.act("BDAT", "250 2.0.0 taken", &mut socket).await?;
+                    let is_taken = self
+                        .run_step("BDAT", "250 2.0.0 taken", &mut socket)
+                        .await?;
                     if is_taken && line.ends_with(" LAST") {
-                        self.seen.lock().taken.push(taken.clone());
+                        self.state.lock().accepted.push(taken.clone());
                     }
                 }
                 "QUIT" => {
-                    self.act("QUIT", "221 bye", &mut socket).await?;
+                    self.run_step("QUIT", "221 bye", &mut socket).await?;
                     let _ = socket.get_mut().shutdown().await;
                     return None;
                 }
@@ -365,7 +377,7 @@ impl Remote {
 }
 
 /// Reads message content up to the final dot and undoes dot-stuffing.
-async fn content<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> Option<Vec<u8>> {
+async fn read_content<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = Vec::new();

@@ -19,17 +19,17 @@ pub struct EndpointState {
 }
 
 #[derive(Clone)]
-pub struct Endpoint {
+pub struct TokenEndpoint {
     pub url: String,
     pub state: Arc<Mutex<EndpointState>>,
 }
 
-impl Endpoint {
+impl TokenEndpoint {
     /// Starts an endpoint with a certificate for `localhost`.
-    pub async fn start(certificate: &Certificate) -> Endpoint {
+    pub async fn start(certificate: &Certificate) -> TokenEndpoint {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let endpoint = Endpoint {
+        let endpoint = TokenEndpoint {
             url: format!("https://localhost:{port}/tenant/oauth2/v2.0/token"),
             state: Arc::new(Mutex::new(EndpointState {
                 status: "200 OK",

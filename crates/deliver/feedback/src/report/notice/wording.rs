@@ -46,7 +46,7 @@ const FAILURE_SUBJECTS: &[&str] = &[
 ];
 
 /// Phrases in the text of a bounce.
-const FAILURES: &[&str] = &[
+const FAILURE_PHRASES: &[&str] = &[
     "not be delivered",
     "not delivered",
     "n't be delivered",
@@ -85,8 +85,8 @@ const FAILURES: &[&str] = &[
     "not a member of",
 ];
 
-/// Phrases that say that the server is still trying.
-const DELAYS: &[&str] = &[
+/// Phrases that indicate that the server is still retrying.
+const DELAY_PHRASES: &[&str] = &[
     "warning message only",
     "only a warning",
     "just a warning",
@@ -115,8 +115,9 @@ const DELAYS: &[&str] = &[
     "has been enqueued and undeliverable",
 ];
 
-/// Phrases that say that the server has given up. They outweigh a delay in a quoted reply.
-const FINAL_FAILURES: &[&str] = &[
+/// Phrases that indicate that the server has given up. They take precedence over a delay phrase in
+/// a quoted reply.
+const FINAL_FAILURE_PHRASES: &[&str] = &[
     "is a permanent error",
     "permanent fatal error",
     "failed permanently",
@@ -126,7 +127,7 @@ const FINAL_FAILURES: &[&str] = &[
 ];
 
 /// Phrases in a notification of success.
-const SUCCESSES: &[&str] = &[
+const SUCCESS_PHRASES: &[&str] = &[
     "success",
     "relay",
     "delivered to",
@@ -178,8 +179,8 @@ const TRACE_FIELDS: &[&str] = &[
     "authentication-results:",
 ];
 
-/// Phrases that introduce the returned message on the preceding line.
-const RETURNED_MESSAGE: &[&str] = &[
+/// Phrases in the line that precedes the returned message.
+const RETURNED_MESSAGE_PHRASES: &[&str] = &[
     "original message",
     "original mail",
     "copy of the message",
@@ -191,7 +192,7 @@ const RETURNED_MESSAGE: &[&str] = &[
     "message text",
 ];
 
-/// Lines in which a notice repeats the header of the original message.
+/// Prefixes of lines in which a bounce's text quotes the original message's header.
 const QUOTED_FIELDS: &[&str] = &[
     "To:",
     "Cc:",
@@ -220,9 +221,10 @@ const DOUBT_PHRASES: &[&str] = &[
 ];
 
 /// Phrases that show that the rejection came after the message data.
-const AFTER_CONTENT: &[&str] = &["end of data", "after i sent the message", "final data"];
+const AFTER_CONTENT_PHRASES: &[&str] = &["end of data", "after i sent the message", "final data"];
 
-/// Lower case, with single spaces between words, so that phrases match across line breaks.
+/// Converts `text` to lower case with single spaces between words, so that phrases match across
+/// line breaks.
 pub(super) fn normalize(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     words.join(" ").to_lowercase().replace('’', "'")
@@ -237,16 +239,16 @@ pub(super) fn is_failure_subject(subject: &str) -> bool {
 }
 
 pub(super) fn is_failure(text: &str) -> bool {
-    contains_any(text, FAILURES)
+    contains_any(text, FAILURE_PHRASES)
 }
 
 pub(super) fn is_success(text: &str) -> bool {
-    contains_any(text, SUCCESSES)
+    contains_any(text, SUCCESS_PHRASES)
 }
 
 pub(super) fn is_delay(subject: &str, text: &str) -> bool {
-    (starts_with_any(subject, DELAY_SUBJECTS) || contains_any(text, DELAYS))
-        && !contains_any(&text.replace("before giving up", ""), FINAL_FAILURES)
+    (starts_with_any(subject, DELAY_SUBJECTS) || contains_any(text, DELAY_PHRASES))
+        && !contains_any(&text.replace("before giving up", ""), FINAL_FAILURE_PHRASES)
 }
 
 pub(super) fn is_reply(subject: &str) -> bool {
@@ -258,10 +260,10 @@ pub(super) fn raises_doubt(text: &str) -> bool {
 }
 
 pub(super) fn is_after_content(text: &str) -> bool {
-    contains_any(text, AFTER_CONTENT)
+    contains_any(text, AFTER_CONTENT_PHRASES)
 }
 
-/// A line like `----- Transcript of session follows -----`.
+/// Returns whether `line` is a heading such as `----- Transcript of session follows -----`.
 pub(super) fn is_heading(line: &str) -> bool {
     starts_with_any(line, &["---", "|--", "===", "***"])
 }
@@ -281,8 +283,8 @@ pub(super) fn starts_returned_message(line: &str) -> bool {
     let words = line.trim_matches(|c: char| !c.is_alphanumeric());
     let announces = is_heading(&line) || words.ends_with("follow") || words.ends_with("follows");
     starts_with_any(line.trim_start_matches('>'), TRACE_FIELDS)
-        || announces && contains_any(words, RETURNED_MESSAGE)
-        || RETURNED_MESSAGE.contains(&words)
+        || announces && contains_any(words, RETURNED_MESSAGE_PHRASES)
+        || RETURNED_MESSAGE_PHRASES.contains(&words)
 }
 
 fn contains_any(text: &str, phrases: &[&str]) -> bool {

@@ -41,7 +41,7 @@ impl<'a> Lexeme<'a> {
     fn has_ascii_form(&self) -> bool {
         match self.kind {
             LexemeKind::QuotedLocalPart => false,
-            LexemeKind::Address => address(self.text).is_some(),
+            LexemeKind::Address => ascii_address(self.text).is_some(),
             _ => true,
         }
     }
@@ -75,12 +75,12 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
         let (space, rest) = rest.split_at(space);
         let closed = match rest[0] {
             b'(' if comments => {
-                let end = closing(rest, b')');
+                let end = find_closing_delimiter(rest, b')');
                 comments = end.is_some();
                 end
             }
             b'"' if quotes => {
-                let end = closing(rest, b'"');
+                let end = find_closing_delimiter(rest, b'"');
                 quotes = end.is_some();
                 end
             }
@@ -115,7 +115,7 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
 }
 
 /// Returns the offset just after the delimiter that closes the start of `text`. Comments may nest.
-fn closing(text: &[u8], closes: u8) -> Option<usize> {
+fn find_closing_delimiter(text: &[u8], closes: u8) -> Option<usize> {
     let (mut depth, mut quoted) = (1_usize, false);
     for (at, byte) in text.iter().enumerate().skip(1) {
         if std::mem::take(&mut quoted) {
@@ -151,17 +151,17 @@ fn unquoted(text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The ASCII form of an address, with percent-encoding for whatever has none.
+/// Converts an address to ASCII, percent-encoding the parts that have no ASCII form.
 fn escaped_address(text: &[u8]) -> Vec<u8> {
     let at = text.iter().rposition(|b| *b == b'@').unwrap_or_default();
     let text = [&percent::escape(&text[..at])[..], &text[at..]].concat();
-    let ascii = address(&text).unwrap_or_else(|| percent::escape(&text));
+    let ascii = ascii_address(&text).unwrap_or_else(|| percent::escape(&text));
     ascii.into_owned()
 }
 
 /// Converts the domain of an optionally bracketed address to A-labels. Returns `None` if the
 /// address has no ASCII form.
-fn address(text: &[u8]) -> Option<Cow<'_, [u8]>> {
+fn ascii_address(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let at = text.iter().rposition(|b| *b == b'@')?;
     let (local, domain) = text.split_at(at + 1);
     let name = domain.strip_suffix(b">").unwrap_or(domain);

@@ -10,7 +10,7 @@ use crate::mime::encode::escape;
 pub(super) const COLUMNS: usize = 76;
 /// Maximum bytes of an unbroken word. Leaves room on the line for the longest field name.
 pub(super) const WORD_BYTES_MAX: usize = 800;
-const BEGIN: &str = "=?utf-8?";
+const ENCODED_WORD_PREFIX: &str = "=?utf-8?";
 /// Maximum payload characters of an encoded word. A multiple of four, for base64.
 const ENCODED_WORD_CHARS_MAX: usize = 60;
 
@@ -35,7 +35,7 @@ pub(crate) struct FieldWriter<'o> {
     out: &'o mut Vec<u8>,
     column: usize,
     /// Whether nothing follows the name yet. The first word is never folded.
-    first: bool,
+    is_first_word: bool,
 }
 
 impl<'o> FieldWriter<'o> {
@@ -45,7 +45,7 @@ impl<'o> FieldWriter<'o> {
         FieldWriter {
             out,
             column: name.len() + 1,
-            first: true,
+            is_first_word: true,
         }
     }
 
@@ -54,13 +54,13 @@ impl<'o> FieldWriter<'o> {
     }
 
     /// Writes a word, splitting it only if no line could hold it.
-    pub(crate) fn put(&mut self, space: &[u8], word: &[u8]) {
+    pub(crate) fn write_word(&mut self, space: &[u8], word: &[u8]) {
         let mut space = space;
         let mut rest = word;
         loop {
             let (now, after) = rest.split_at(end_of_character(rest, WORD_BYTES_MAX));
             let wide = self.column + space.len() + now.len();
-            let is_first = std::mem::take(&mut self.first);
+            let is_first = std::mem::take(&mut self.is_first_word);
             if wide > COLUMNS && !space.is_empty() && !is_first || wide > WORD_BYTES_MAX + COLUMNS {
                 self.out.extend_from_slice(b"\r\n");
                 self.column = 0;
@@ -78,7 +78,7 @@ impl<'o> FieldWriter<'o> {
 
     /// Writes tokens. Adjacent texts are encoded together with their whitespace, which would
     /// otherwise be lost.
-    pub(crate) fn tokens<'t>(&mut self, tokens: impl Iterator<Item = Token<'t>>) {
+    pub(crate) fn write_tokens<'t>(&mut self, tokens: impl Iterator<Item = Token<'t>>) {
         let mut tokens = tokens.peekable();
         let mut after_encoded = false;
         while let Some(Token { space, piece }) = tokens.next() {
@@ -86,18 +86,18 @@ impl<'o> FieldWriter<'o> {
                 Piece::Plain(word) => {
                     let ends = matches!(word.first(), Some(b')' | b',' | b';' | b':'));
                     let glued = after_encoded && space.is_empty() && !ends;
-                    self.put(if glued { b" " } else { &space }, &word);
+                    self.write_word(if glued { b" " } else { &space }, &word);
                     after_encoded = false;
                     continue;
                 }
                 Piece::Encoded(word) => {
-                    self.put(&space, word);
+                    self.write_word(&space, word);
                     after_encoded = true;
                     continue;
                 }
                 Piece::Text { text, was_encoded } => (text, was_encoded),
             };
-            if !(self.first || after_encoded && encoded) {
+            if !(self.is_first_word || after_encoded && encoded) {
                 text.insert_str(0, dropped_spaces(&space, after_encoded));
             }
             let is_text = |next: &Token<'_>| matches!(next.piece, Piece::Text { .. });
@@ -121,17 +121,17 @@ impl<'o> FieldWriter<'o> {
                 }
             }
             let in_comment = space.is_empty() && self.out.ends_with(b"(");
-            self.text(if in_comment { b"" } else { b" " }, &text);
+            self.write_encoded_words(if in_comment { b"" } else { b" " }, &text);
             after_encoded = true;
         }
     }
 
     /// Writes `text` as one or more encoded words.
-    fn text(&mut self, mut space: &[u8], text: &str) {
-        let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"!*+-/ ".contains(&byte);
-        let width = |octets: &str| -> usize {
-            let all = octets.bytes();
-            all.map(|byte| if stays(byte) { 1 } else { 3 }).sum()
+    fn write_encoded_words(&mut self, mut space: &[u8], text: &str) {
+        let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b"!*+-/ ".contains(&byte);
+        let width = |piece_text: &str| -> usize {
+            let all = piece_text.bytes();
+            all.map(|byte| if is_literal(byte) { 1 } else { 3 }).sum()
         };
         // Use Q encoding for mostly Latin text, to keep the source legible.
         let others = text.chars().filter(|c| *c >= '\u{250}').count();
@@ -155,13 +155,13 @@ impl<'o> FieldWriter<'o> {
                 end = next;
             }
             let (now, after) = rest.split_at(end);
-            let mut word = BEGIN.as_bytes().to_vec();
+            let mut word = ENCODED_WORD_PREFIX.as_bytes().to_vec();
             if quoted {
                 word.extend_from_slice(b"q?");
                 for byte in now.bytes() {
                     match byte {
                         b' ' => word.push(b'_'),
-                        byte if stays(byte) => word.push(byte),
+                        byte if is_literal(byte) => word.push(byte),
                         byte => escape(byte, &mut word),
                     }
                 }
@@ -170,7 +170,7 @@ impl<'o> FieldWriter<'o> {
                 word.extend_from_slice(STANDARD.encode(now).as_bytes());
             }
             word.extend_from_slice(b"?=");
-            self.put(space, &word);
+            self.write_word(space, &word);
             (space, rest) = (b" ", after);
         }
     }

@@ -96,7 +96,7 @@ pub(crate) fn rewrite(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
 
 fn write<'t>(field: Field<'_>, tokens: impl Iterator<Item = Token<'t>>, out: &mut Vec<u8>) {
     let mut line = FieldWriter::begin(field.name, out);
-    line.tokens(tokens);
+    line.write_tokens(tokens);
     line.end();
 }
 

@@ -15,8 +15,9 @@ const PLAIN_BYTES_MAX: usize = 800;
 const SECTION_CHARS: usize = 54;
 /// Maximum bytes of a name that is repeated before each section. Real names have fewer than 30.
 const NAME_BYTES_MAX: usize = 100;
-/// A section is at least this many times as long as its name, so repeating the name adds little.
-const SECTION_PER_NAME: usize = 4;
+/// Minimum ratio of an RFC 2231 section's length to the length of the parameter name, so that
+/// repeating the name in each section adds little overhead.
+const SECTION_TO_NAME_RATIO_MIN: usize = 4;
 
 /// Parameters that hold file names.
 const FILE_NAME_PARAMETERS: [&str; 2] = ["name", "filename"];
@@ -34,7 +35,7 @@ pub(crate) struct Parameter<'a> {
 
 /// Parses a field value into its lower-cased main value and its parameters. Returns `None` if there
 /// are more than [`PARAMETERS_MAX`].
-pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
+pub(crate) fn parse(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
     let (first, mut rest) = split_parameter(value);
     let first = without_comment(first).to_ascii_lowercase();
     let mut all = Vec::new();
@@ -120,7 +121,7 @@ fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
 /// declared charset.
 pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) {
     let (first, _) = split_parameter(field.value);
-    let Some((_, parameters)) = read(field.value) else {
+    let Some((_, parameters)) = parse(field.value) else {
         return percent::write(field, out);
     };
     let mut line = FieldWriter::begin(field.name, out);
@@ -138,13 +139,13 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             unfolded
         }
         (first, _) => {
-            line.tokens(words::tokens(first, true));
+            line.write_tokens(words::tokens(first, true));
             Vec::new()
         }
     };
     let mut next = |line: &mut FieldWriter<'_>, whole: Vec<u8>| {
         pending.push(b';');
-        line.put(b" ", &pending);
+        line.write_word(b" ", &pending);
         pending = whole;
     };
     let mut joined = joined(&parameters);
@@ -158,7 +159,11 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             && let Some(value) = joined.get_mut(base)
         {
             // Write the joined value at the position of its first section.
-            for section in value.take().iter().flat_map(|value| sections(base, value)) {
+            for section in value
+                .take()
+                .iter()
+                .flat_map(|value| encode_sections(base, value))
+            {
                 next(&mut line, section.into_bytes());
             }
             continue;
@@ -181,7 +186,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             next(&mut line, percent::escape(&whole).into_owned());
             continue;
         }
-        for section in sections(&name, &decode_unlabeled(&one.value)) {
+        for section in encode_sections(&name, &decode_unlabeled(&one.value)) {
             next(&mut line, section.into_bytes());
         }
     }
@@ -189,7 +194,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         next(&mut line, format!("charset={charset}").into_bytes());
     }
     if !pending.is_empty() {
-        line.put(b" ", &pending);
+        line.write_word(b" ", &pending);
     }
     line.end();
 }
@@ -227,16 +232,16 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
 
 /// Encodes a value as `name*=utf-8''...`, or as sections from `name*0*=utf-8''...` on. Never splits
 /// a character.
-fn sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
-    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+fn encode_sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
+    let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let width = move |c: char| {
-        if u8::try_from(c).is_ok_and(stays) {
+        if u8::try_from(c).is_ok_and(is_literal) {
             1
         } else {
             3 * c.len_utf8()
         }
     };
-    let width_max = SECTION_CHARS.max(SECTION_PER_NAME * name.len());
+    let width_max = SECTION_CHARS.max(SECTION_TO_NAME_RATIO_MIN * name.len());
     let mut rest = value;
     (0_usize..).map_while(move |number| {
         if number > 0 && rest.is_empty() {
@@ -255,7 +260,7 @@ fn sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> +
             _ => format!("{name}*{number}*="),
         };
         for byte in piece.bytes() {
-            if stays(byte) {
+            if is_literal(byte) {
                 section.push(char::from(byte));
             } else {
                 section.extend(percent::encode(byte).map(char::from));

@@ -39,8 +39,8 @@ pub(super) fn write(field: Field<'_>, out: &mut Vec<u8>) {
             b" "
         };
         let mut ids = word.split_inclusive(|b| *b == b'>');
-        line.put(space, &escape(ids.next().unwrap_or_default()));
-        ids.for_each(|id| line.put(b"", &escape(id)));
+        line.write_word(space, &escape(ids.next().unwrap_or_default()));
+        ids.for_each(|id| line.write_word(b"", &escape(id)));
     }
     line.end();
 }

@@ -15,7 +15,7 @@ fn rewritten(field: &[u8]) -> String {
     text
 }
 
-/// The text, or the names and addresses, as mail-parser reads them.
+/// Parses a header field with mail-parser and returns its text, or its display names and addresses.
 fn parsed_values(field: &[u8]) -> Vec<String> {
     let message = [field, b"\r\nx\r\n"].concat();
     let message = MessageParser::default().parse(&message).unwrap();
@@ -32,7 +32,7 @@ fn parsed_values(field: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn text_and_names_are_read_as_before() {
+fn conversion_preserves_text_and_display_names() {
     let long = "\u{4f60}\u{597d}".repeat(100);
     for field in [
         "Subject: Gr\u{fc}\u{df}e\r\n",
@@ -149,7 +149,7 @@ fn address_without_ascii_form_is_unchanged() {
 }
 
 #[test]
-fn parameters_are_read_as_before() {
+fn conversion_preserves_parameters() {
     let long = format!("{}.pdf", "\u{dc}bersicht ".repeat(40));
     for (name, value) in [
         ("filename", "\u{dc}bersicht.pdf"),
@@ -288,7 +288,7 @@ mod any {
         #![proptest_config(config())]
 
         #[test]
-        fn any_list_of_addresses_is_read_as_before(names in proptest::collection::vec(name(), 1..4)) {
+        fn conversion_preserves_any_address_list(names in proptest::collection::vec(name(), 1..4)) {
             let all: Vec<String> = names.iter().map(|name| format!("{name}<a@b.example>")).collect();
             let field = format!("To: {}\r\n", all.join(", "));
             let after = rewritten(field.as_bytes());
@@ -297,7 +297,7 @@ mod any {
         }
 
         #[test]
-        fn any_subject_is_read_as_before(text in name()) {
+        fn conversion_preserves_any_subject(text in name()) {
             let field = format!("Subject: {text}x\r\n");
             let after = rewritten(field.as_bytes());
             prop_assert!(after.is_ascii());

@@ -49,7 +49,7 @@ impl Piece<'_> {
 
 impl<'a> Token<'a> {
     pub(crate) fn new(space: &'a [u8], piece: Piece<'a>) -> Token<'a> {
-        // A folded line reads as one space.
+        // Replace folding whitespace, tabs and very long runs of spaces with one space.
         let folded = space.iter().any(|b| *b != b' ') || space.len() > COLUMNS / 2;
         let space = if folded { b" " } else { space };
         Token {
@@ -96,9 +96,9 @@ pub(crate) fn tokens(value: &[u8], human_readable: bool) -> impl Iterator<Item =
 }
 
 pub(crate) fn word(word: &[u8], human_readable: bool) -> Piece<'_> {
-    let stays = word.is_ascii() && (word.len() <= WORD_BYTES_MAX || !human_readable);
+    let is_unchanged = word.is_ascii() && (word.len() <= WORD_BYTES_MAX || !human_readable);
     let looks_encoded = word.starts_with(b"=?") && word.ends_with(b"?=") && word.len() > 4;
-    match (looks_encoded, stays) {
+    match (looks_encoded, is_unchanged) {
         (true, true) => Piece::Encoded(word),
         (false, true) => Piece::Plain(word.into()),
         // The encoded word is too long, or contains unencoded 8-bit bytes.
@@ -132,14 +132,14 @@ fn decode_one(inside: &[u8]) -> Option<String> {
     let charset = charset.split(|b| *b == b'*').next()?;
     let bytes = match encoding {
         b"b" | b"B" => LENIENT.decode(payload).ok()?,
-        b"q" | b"Q" => unquote(payload),
+        b"q" | b"Q" => decode_q_encoding(payload),
         _ => return None,
     };
     let text = Encoding::for_label(charset)?.decode_without_bom_handling(&bytes);
     Some(text.0.into_owned())
 }
 
-fn unquote(payload: &[u8]) -> Vec<u8> {
+fn decode_q_encoding(payload: &[u8]) -> Vec<u8> {
     let (mut out, mut at) = (Vec::with_capacity(payload.len()), 0);
     while let Some(sign) = payload.get(at) {
         let digits = payload.get(at + 1..at + 3);

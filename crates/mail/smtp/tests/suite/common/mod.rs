@@ -19,8 +19,9 @@ pub trait ScriptedSession {
     fn tick(&mut self, now: Instant);
 }
 
-/// Plays all scripts of a folder.
-pub fn play_all(folder: &str, world: impl Fn(Instant) -> Box<dyn ScriptedSession>) {
+/// Runs every script in `tests/scripts/<folder>` and checks that the session's transcript matches
+/// it.
+pub fn run_all_scripts(folder: &str, session: impl Fn(Instant) -> Box<dyn ScriptedSession>) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/scripts")
         .join(folder);
@@ -30,8 +31,8 @@ pub fn play_all(folder: &str, world: impl Fn(Instant) -> Box<dyn ScriptedSession
     for entry in std::fs::read_dir(&folder).unwrap() {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
-        let whole = play(&script, false, &world);
-        let bytewise = play(&script, true, &world);
+        let whole = run_script(&script, false, &session);
+        let bytewise = run_script(&script, true, &session);
         assert_eq!(
             whole,
             bytewise,
@@ -69,14 +70,14 @@ fn difference(expected: &str, got: &str) -> String {
 }
 
 /// Runs a script and returns the actual transcript.
-fn play(
+fn run_script(
     script: &str,
     bytewise: bool,
-    world: &impl Fn(Instant) -> Box<dyn ScriptedSession>,
+    session: &impl Fn(Instant) -> Box<dyn ScriptedSession>,
 ) -> String {
     let mut now = Instant::now();
     let start = now;
-    let mut world = world(now);
+    let mut session = session(now);
     let mut out = String::new();
     let mut packet = Vec::new();
     for line in script.lines() {
@@ -86,7 +87,7 @@ fn play(
         }
         let (keyword, rest) = line.split_at(line.find([' ', ':']).map_or(line.len(), |at| at + 1));
         let rest = rest.trim_start_matches(' ');
-        let peer = world.peer();
+        let peer = session.peer();
         match keyword.trim_end() {
             k if k == format!("{peer}:") => {
                 packet.extend([unescape(rest), b"\r\n".to_vec()].concat())
@@ -99,15 +100,15 @@ fn play(
             }
             "tick:" => {
                 now += Duration::from_secs(rest.trim_end_matches('s').parse().unwrap());
-                world.tick(now);
+                session.tick(now);
             }
             "deadline?" => {
-                let wait = world.deadline().map_or(0, |at| (at - now).as_secs());
+                let wait = session.deadline().map_or(0, |at| (at - now).as_secs());
                 out += &format!("{line}\nwait {wait}s\n");
                 continue;
             }
             keyword => {
-                if world.input(keyword, rest, now).is_none() {
+                if session.input(keyword, rest, now).is_none() {
                     continue;
                 }
             }
@@ -115,14 +116,14 @@ fn play(
         out += &format!("{line}\n");
         let mut events = Vec::new();
         if now == start {
-            world.drain(&mut events);
+            session.drain(&mut events);
         }
         let packet = std::mem::take(&mut packet);
         for bytes in packet.chunks(if bytewise { 1 } else { packet.len().max(1) }) {
-            world.feed(bytes, now);
-            world.drain(&mut events);
+            session.feed(bytes, now);
+            session.drain(&mut events);
         }
-        world.drain(&mut events);
+        session.drain(&mut events);
         for event in merge(events) {
             let long = event.len() > 300;
             out += &if long {
@@ -171,12 +172,12 @@ pub fn escape(bytes: &[u8]) -> String {
 }
 
 /// Appends written bytes to `events`, one line each.
-pub fn written(who: char, bytes: &[u8], events: &mut Vec<String>) {
+pub fn push_written_lines(prefix: char, bytes: &[u8], events: &mut Vec<String>) {
     let text = String::from_utf8_lossy(bytes);
     for line in text.split_inclusive("\r\n") {
         match line.strip_suffix("\r\n") {
-            Some(line) => events.push(format!("{who}: {line}")),
-            None => events.push(format!("{who}| {}", escape(line.as_bytes()))),
+            Some(line) => events.push(format!("{prefix}: {line}")),
+            None => events.push(format!("{prefix}| {}", escape(line.as_bytes()))),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A wall clock that jumps neither stops mail nor expires anything.
+//! Tests that a wall clock jump neither stops mail nor expires anything.
 
 use queue::{RecordBatch, RecordWrite};
 
@@ -9,14 +9,14 @@ const DAY: Duration = Duration::from_secs(86_400);
 const DAY_MS: u64 = 86_400_000;
 
 impl LeaderHarness {
-    /// Starts a new leader whose wall clock is `ahead` of [`WALL`].
+    /// Starts a new leader whose wall clock is `ahead` of [`START_WALL_MS`].
     fn restart(&mut self, ahead: Duration) {
         self.elect(ahead);
-        self.turn(|leader, cx| leader.begin(cx));
+        self.with_context(|leader, cx| leader.begin(cx));
         self.run();
     }
 
-    fn put(&mut self, key: &'static str, expires_ms: u64) {
+    fn put_record(&mut self, key: &'static str, expires_ms: u64) {
         let batch = RecordBatch {
             writes: vec![RecordWrite {
                 key: key.into(),
@@ -26,8 +26,8 @@ impl LeaderHarness {
             }],
             events: Vec::new(),
         };
-        let request = self.request();
-        self.turn(|leader, cx| leader.write_records(batch, request, false, cx));
+        let request = self.next_request_id();
+        self.with_context(|leader, cx| leader.write_records(batch, request, false, cx));
         self.apply();
     }
 
@@ -37,94 +37,97 @@ impl LeaderHarness {
 }
 
 #[test]
-fn a_start_with_the_clock_ahead_leaves_no_trace() {
-    let mut world = LeaderHarness::new();
-    let item = world.append(1);
-    world.put("suppressed", WALL + DAY_MS);
+fn restart_with_clock_ahead_expires_nothing() {
+    let mut harness = LeaderHarness::new();
+    let item = harness.append(1);
+    harness.put_record("suppressed", START_WALL_MS + DAY_MS);
     for _ in 0..2 {
-        world.restart(30 * DAY);
-        assert_eq!(world.rows.shard().time.0 / DAY_MS, WALL / DAY_MS);
+        harness.restart(30 * DAY);
+        assert_eq!(harness.rows.shard().time.0 / DAY_MS, START_WALL_MS / DAY_MS);
     }
-    let meanwhile = world.append_at(WALL + 30 * DAY_MS, 2);
-    world.restart(5 * SECOND);
-    let afterwards = world.append(3);
-    assert!(world.is_queued(item) && world.is_queued(meanwhile) && world.is_queued(afterwards));
-    assert!(world.has_record("suppressed"));
-    assert_eq!(ClockOffset::stored(&mut world.rows), ClockOffset(0));
+    let meanwhile = harness.append_at(START_WALL_MS + 30 * DAY_MS, 2);
+    harness.restart(5 * SECOND);
+    let afterwards = harness.append(3);
+    assert!(
+        harness.is_queued(item) && harness.is_queued(meanwhile) && harness.is_queued(afterwards)
+    );
+    assert!(harness.has_record("suppressed"));
+    assert_eq!(ClockOffset::stored(&mut harness.rows), ClockOffset(0));
 }
 
 #[test]
-fn rows_from_a_clock_that_was_ahead_work_again() {
-    let mut world = LeaderHarness::new();
-    world.rows.set_shard(queue::ShardState {
-        time: Timestamp(WALL + 30 * DAY_MS),
-        ..world.rows.shard()
+fn shard_recovers_from_stored_time_in_the_future() {
+    let mut harness = LeaderHarness::new();
+    harness.rows.set_shard(queue::ShardState {
+        time: Timestamp(START_WALL_MS + 30 * DAY_MS),
+        ..harness.rows.shard()
     });
-    world.restart(Duration::ZERO);
-    let item = world.append(1);
-    assert!(world.is_queued(item));
-    world.put("suppressed", WALL + DAY_MS);
-    assert!(world.has_record("suppressed"));
-    world.now += DAY;
-    world.run();
-    assert!(!world.has_record("suppressed"));
+    harness.restart(Duration::ZERO);
+    let item = harness.append(1);
+    assert!(harness.is_queued(item));
+    harness.put_record("suppressed", START_WALL_MS + DAY_MS);
+    assert!(harness.has_record("suppressed"));
+    harness.now += DAY;
+    harness.run();
+    assert!(!harness.has_record("suppressed"));
 }
 
 #[test]
-fn a_clock_that_is_corrected_within_a_term_takes_mail_again() {
-    let mut world = LeaderHarness::new();
-    world.restart(30 * DAY);
-    let refused = world.append(1);
-    world.leader.check_clock(WALL, &[], world.now);
-    let accepted = world.append(2);
+fn mail_is_accepted_after_clock_is_corrected_mid_term() {
+    let mut harness = LeaderHarness::new();
+    harness.restart(30 * DAY);
+    let refused = harness.append(1);
+    harness.leader.check_clock(START_WALL_MS, &[], harness.now);
+    let accepted = harness.append(2);
     assert_eq!(
-        (world.is_queued(refused), world.is_queued(accepted)),
+        (harness.is_queued(refused), harness.is_queued(accepted)),
         (false, true)
     );
 }
 
 #[test]
 fn an_offset_is_stored_only_when_the_clocks_agree() {
-    let mut world = LeaderHarness::new();
-    let (late, later) = (WALL - 3_600_000, WALL - 7_200_000);
+    let mut harness = LeaderHarness::new();
+    let (late, later) = (START_WALL_MS - 3_600_000, START_WALL_MS - 7_200_000);
     for (other_ms, is_stored) in [(later, false), (late, true)] {
-        world.leader.check_clock(late, &[other_ms], world.now);
-        assert_ne!(world.leader.clock_offset(), ClockOffset(0));
-        world.now += SECOND;
-        world.run();
-        assert_eq!(world.has_record("clock/offset"), is_stored);
+        harness.leader.check_clock(late, &[other_ms], harness.now);
+        assert_ne!(harness.leader.clock_offset(), ClockOffset(0));
+        harness.now += SECOND;
+        harness.run();
+        assert_eq!(harness.has_record("clock/offset"), is_stored);
     }
 }
 
 #[test]
-fn after_a_long_outage_mail_is_retried_at_once_and_expires_in_the_end() {
-    let mut world = LeaderHarness::new();
-    let session = world.open(1);
-    let item = world.append(1);
-    let handout = world.handed_out()[0];
-    world.fail(session, handout);
-    world.advance(session, SECOND);
+fn long_outage_triggers_one_retry_and_mail_still_expires() {
+    let mut harness = LeaderHarness::new();
+    let session = harness.open_session(1);
+    let item = harness.append(1);
+    let handout = harness.take_handouts()[0];
+    harness.defer_unreachable(session, handout);
+    harness.advance(session, SECOND);
 
-    world.restart(30 * DAY);
-    let session = world.open(2);
-    world.advance(session, 3 * SECOND);
-    let handout = world.handed_out()[0];
-    world.fail(session, handout);
-    world.advance(session, SECOND);
+    harness.restart(30 * DAY);
+    let session = harness.open_session(2);
+    harness.advance(session, 3 * SECOND);
+    let handout = harness.take_handouts()[0];
+    harness.defer_unreachable(session, handout);
+    harness.advance(session, SECOND);
 
-    // The next leader knows the offset, so it sees no further gap.
-    world.restart(30 * DAY + 5 * SECOND);
-    let session = world.open(3);
-    world.advance(session, 3 * SECOND);
-    assert_eq!(world.handed_out(), []);
+    // Restart again. The new leader reads the stored clock offset, so it detects no outage and does
+    // not retry the mail early.
+    harness.restart(30 * DAY + 5 * SECOND);
+    let session = harness.open_session(3);
+    harness.advance(session, 3 * SECOND);
+    assert_eq!(harness.take_handouts(), []);
 
-    world.now += 5 * DAY;
-    let session = world.open(4);
+    harness.now += 5 * DAY;
+    let session = harness.open_session(4);
     for _ in 0..20 {
-        world.advance(session, 60 * SECOND);
-        for handout in world.handed_out() {
-            world.fail(session, handout);
+        harness.advance(session, 60 * SECOND);
+        for handout in harness.take_handouts() {
+            harness.defer_unreachable(session, handout);
         }
     }
-    assert!(!world.is_queued(item));
+    assert!(!harness.is_queued(item));
 }

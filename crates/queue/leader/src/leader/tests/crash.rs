@@ -1,10 +1,10 @@
-//! A delivery node that restarts names the message that it crashed on.
+//! Tests how the leader handles a restarted delivery node that reports which message it crashed on.
 
 use super::*;
 
 impl LeaderHarness {
-    /// Restarts the node and leases what is due. Returns the lost attempts of `items`, or `None`
-    /// for one that is held.
+    /// Simulates a delivery node restart, optionally blaming the crash on the item `on`, and leases
+    /// whatever is due. Returns each item's count of lost attempts, or `None` if the item is held.
     fn crash(&mut self, sequence: u64, on: Option<ItemId>, items: [ItemId; 2]) -> [Option<u32>; 2] {
         self.send_lease_request(Request::Open(v1::OpenSession {
             sequence,
@@ -23,18 +23,18 @@ impl LeaderHarness {
 }
 
 #[test]
-fn the_named_message_is_held_and_the_others_lose_no_attempt() {
-    let mut world = LeaderHarness::new();
-    world.open(1);
-    let items = [world.append(1), world.append(2)];
-    assert_eq!(world.crash(2, None, items), [Some(1), Some(1)]);
-    assert_eq!(world.crash(3, Some(items[0]), items), [None, Some(1)]);
+fn crashing_message_is_held_without_penalizing_others() {
+    let mut harness = LeaderHarness::new();
+    harness.open_session(1);
+    let items = [harness.append(1), harness.append(2)];
+    assert_eq!(harness.crash(2, None, items), [Some(1), Some(1)]);
+    assert_eq!(harness.crash(3, Some(items[0]), items), [None, Some(1)]);
 }
 
 #[test]
-fn one_crash_holds_nothing() {
-    let mut world = LeaderHarness::new();
-    world.open(1);
-    let items = [world.append(1), world.append(2)];
-    assert_eq!(world.crash(2, Some(items[0]), items), [Some(1), Some(0)]);
+fn first_crash_does_not_hold_the_message() {
+    let mut harness = LeaderHarness::new();
+    harness.open_session(1);
+    let items = [harness.append(1), harness.append(2)];
+    assert_eq!(harness.crash(2, Some(items[0]), items), [Some(1), Some(0)]);
 }

@@ -1,22 +1,23 @@
-//! Tests bodies whose head is stored separately from their content.
+//! Tests chunked messages whose leading header fields (the head) are stored separately from the
+//! rest of the content.
 
 use super::*;
 
-/// The Append's data is only the head. Sending it as the body would fail the digest check and delay
-/// the mail.
+/// For a chunked message, the append request carries only the leading header fields. Sending those
+/// as the whole body would fail the digest check and delay the mail.
 #[test]
 fn a_body_that_came_in_chunks_is_read_from_the_log() {
-    let mut world = LeaderHarness::new();
-    world.open(1);
-    let message = Ulid::from_parts(WALL, 1 << 8);
+    let mut harness = LeaderHarness::new();
+    harness.open_session(1);
+    let message = Ulid::from_parts(START_WALL_MS, 1 << 8);
     let (head, content) = (b"Received: x\r\n", b"Subject: y\r\n\r\n");
-    world.send_append(AppendKind::Chunk {
+    harness.send_append(AppendKind::Chunk {
         message,
         seq: 0,
         data: Bytes::from_static(content),
     });
-    world.apply();
-    let facts = MessageFacts {
+    harness.apply();
+    let facts = MessageEnvelope {
         size: (head.len() + content.len()) as u64,
         chunks: 1,
         head: Some(message::HeadDigest {
@@ -25,12 +26,12 @@ fn a_body_that_came_in_chunks_is_read_from_the_log() {
         }),
         ..facts(message, content)
     };
-    world.send_append(AppendKind::Message {
+    harness.send_append(AppendKind::Message {
         facts: Box::new(facts),
         body: Bytes::from_static(head),
     });
-    world.apply();
-    world.run();
-    let out: Vec<_> = world.out.events.iter().map(|(_, out)| out).collect();
+    harness.apply();
+    harness.run();
+    let out: Vec<_> = harness.out.events.iter().map(|(_, out)| out).collect();
     assert!(matches!(out[..], [Outgoing::Read { .. }]), "{out:?}");
 }

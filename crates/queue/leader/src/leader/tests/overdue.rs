@@ -8,19 +8,19 @@ const MINUTE: Duration = Duration::from_secs(60);
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
 impl LeaderHarness {
-    /// Elects a new leader after the shard has run for `away` without delivery nodes.
-    fn elected_after(mut self, away: Duration) -> LeaderHarness {
+    /// Elects a new leader after the shard has run for `downtime` without delivery nodes.
+    fn elected_after(mut self, downtime: Duration) -> LeaderHarness {
         self.rows.set_shard(queue::ShardState {
-            time: Timestamp(WALL + away.as_millis() as u64),
+            time: Timestamp(START_WALL_MS + downtime.as_millis() as u64),
             ..self.rows.shard()
         });
-        self.elect(away);
-        self.turn(|leader, cx| leader.begin(cx));
+        self.elect(downtime);
+        self.with_context(|leader, cx| leader.begin(cx));
         self
     }
 
     /// Elects a new leader that has not yet applied an entry of its own term.
-    pub(super) fn elect(&mut self, away: Duration) {
+    pub(super) fn elect(&mut self, downtime: Duration) {
         let config = LeaderConfig {
             group: 1,
             term: 2,
@@ -30,7 +30,7 @@ impl LeaderHarness {
             seed: 2,
             tickets: Arc::default(),
         };
-        let wall = WALL + away.as_millis() as u64;
+        let wall = START_WALL_MS + downtime.as_millis() as u64;
         self.leader = Leader::elected(config, wall, &[], self.now);
     }
 
@@ -50,9 +50,9 @@ impl LeaderHarness {
     }
 
     /// Returns the items sent to the node since the last call, with their tokens.
-    pub(super) fn handed_out(&mut self) -> Vec<(ItemId, LeaseToken)> {
-        let heard = self.take_events().into_iter();
-        let handouts = heard.filter_map(|what| match what {
+    pub(super) fn take_handouts(&mut self) -> Vec<(ItemId, LeaseToken)> {
+        let events = self.take_events().into_iter();
+        let handouts = events.filter_map(|what| match what {
             What::Handout(handout) => {
                 Some((item_id(handout.item.as_ref()?)?, LeaseToken(handout.token)))
             }
@@ -61,20 +61,26 @@ impl LeaderHarness {
         handouts.collect()
     }
 
-    /// Settles an item as deferred because no host was reachable.
-    pub(super) fn fail(&mut self, session: u64, handout: (ItemId, LeaseToken)) {
-        self.fail_with(session, handout, 0);
+    /// Reports a leased item as deferred because no host was reachable.
+    pub(super) fn defer_unreachable(&mut self, session: u64, handout: (ItemId, LeaseToken)) {
+        self.defer_with_code(session, handout, 0);
     }
 
-    /// Settles an item as deferred because no host accepted a session. `code` is the last reply, or
-    /// 0 for none.
-    pub(super) fn fail_with(&mut self, session: u64, handout: (ItemId, LeaseToken), code: u16) {
-        self.begin_to_fail_with(session, handout, code);
+    /// Reports a leased item as deferred because no host accepted an SMTP session. `code` is the
+    /// last reply code, or 0 for none.
+    pub(super) fn defer_with_code(
+        &mut self,
+        session: u64,
+        handout: (ItemId, LeaseToken),
+        code: u16,
+    ) {
+        self.submit_deferral(session, handout, code);
         self.run();
     }
 
-    /// Like `fail_with`, but leaves the settle batched and unproposed.
-    pub(super) fn begin_to_fail_with(
+    /// Like `defer_with_code`, but does not run the leader, so the delivery result stays batched
+    /// and unproposed.
+    pub(super) fn submit_deferral(
         &mut self,
         session: u64,
         (item, token): (ItemId, LeaseToken),
@@ -105,19 +111,20 @@ impl LeaderHarness {
             session: LeaseSessionId(session),
             release: false,
             results: vec![result],
-            retry: None,
+            retry_at: None,
             give_up: false,
             reports: Vec::new(),
         };
-        let request = self.request();
-        self.turn(|leader, cx| leader.decide_settle(settle, request, cx));
+        let request = self.next_request_id();
+        self.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
     }
 
     /// Marks the destination as unreachable for the session.
-    fn busy(&mut self, session: u64) {
+    fn mark_unreachable(&mut self, session: u64) {
         let destination = message::Destination::from_canonical("example.net");
         let (session, now) = (LeaseSessionId(session), self.now);
-        self.leader.busy(session, &destination, 3_600_000, now);
+        self.leader
+            .pause_destination(session, &destination, 3_600_000, now);
     }
 
     pub(super) fn is_queued(&mut self, item: ItemId) -> bool {
@@ -126,7 +133,7 @@ impl LeaderHarness {
 }
 
 /// Counts the delay notification and expiry commands.
-fn timers(commands: &[Command]) -> usize {
+fn count_timer_commands(commands: &[Command]) -> usize {
     let timers = commands.iter();
     timers
         .filter(|c| matches!(c, Command::ItemTimer(_)))
@@ -136,24 +143,31 @@ fn timers(commands: &[Command]) -> usize {
 /// After a week without delivery nodes, waiting mail must get several attempts before it bounces.
 #[test]
 fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
-    let mut world = LeaderHarness::new();
-    let item = world.append(1);
-    let mut world = world.elected_after(WEEK);
-    // The delivery node comes later than the queue.
+    let mut harness = LeaderHarness::new();
+    let item = harness.append(1);
+    let mut harness = harness.elected_after(WEEK);
+    // Run for five minutes with no delivery node connected. Nothing may bounce in this time.
     for _ in 0..300 {
-        world.now += Duration::from_secs(1);
-        assert_eq!(timers(&world.run()), 0, "nobody has tried it");
+        harness.now += Duration::from_secs(1);
+        assert_eq!(
+            count_timer_commands(&harness.run()),
+            0,
+            "nobody has tried it"
+        );
     }
-    let session = world.open(1);
-    let (since, mut attempts) = (world.now, Vec::new());
-    while world.is_queued(item) {
-        let commands = world.advance(session, Duration::from_secs(1));
-        assert_eq!(timers(&commands), 0);
-        for handout in world.handed_out() {
-            attempts.push((world.now - since).as_secs() / 60);
-            world.fail(session, handout);
+    let session = harness.open_session(1);
+    let (since, mut attempts) = (harness.now, Vec::new());
+    while harness.is_queued(item) {
+        let commands = harness.advance(session, Duration::from_secs(1));
+        assert_eq!(count_timer_commands(&commands), 0);
+        for handout in harness.take_handouts() {
+            attempts.push((harness.now - since).as_secs() / 60);
+            harness.defer_unreachable(session, handout);
         }
-        assert!(world.now < since + 20 * MINUTE, "it is given up in the end");
+        assert!(
+            harness.now < since + 20 * MINUTE,
+            "it is given up in the end"
+        );
     }
     assert_eq!(attempts[..2], [0, 1], "the network may come up after us");
     assert!((4..=7).contains(&attempts.len()), "{attempts:?}");
@@ -163,102 +177,106 @@ fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
 /// A suspended machine's clock jumps even without a leader change.
 #[test]
 fn clock_jump_bounces_nothing_without_an_attempt() {
-    let mut world = LeaderHarness::new();
-    let old = world.open(1);
-    // Each item takes one of ten credits; the rest waits.
-    let items: Vec<ItemId> = (1..=30).map(|number| world.append(number)).collect();
-    world.advance(old, MINUTE);
-    world.now += WEEK;
-    let commands = world.run();
-    assert_eq!(timers(&commands), 0);
-    let session = world.open(2);
-    world.take_events();
+    let mut harness = LeaderHarness::new();
+    let old = harness.open_session(1);
+    // The stream has credit for ten items, so most of these 30 messages stay waiting.
+    let items: Vec<ItemId> = (1..=30).map(|number| harness.append(number)).collect();
+    harness.advance(old, MINUTE);
+    harness.now += WEEK;
+    let commands = harness.run();
+    assert_eq!(count_timer_commands(&commands), 0);
+    let session = harness.open_session(2);
+    harness.take_events();
     let credit = v1::Credit {
         items: 100,
         bytes: 1 << 20,
         classes: Vec::new(),
     };
-    world.streams.credit(1, &credit);
-    let commands = world.advance(session, Duration::from_secs(5));
-    assert_eq!(timers(&commands), 0);
-    let tried = world.handed_out().len();
+    harness.streams.add_credit(1, &credit);
+    let commands = harness.advance(session, Duration::from_secs(5));
+    assert_eq!(count_timer_commands(&commands), 0);
+    let tried = harness.take_handouts().len();
     assert_eq!(tried, queue::scheduler::WINDOW_ITEMS as usize);
-    assert!(items.iter().all(|item| world.is_queued(*item)));
+    assert!(items.iter().all(|item| harness.is_queued(*item)));
 }
 
 /// A huge backlog for a dead host must not wait until each item has had its own attempt.
 #[test]
 fn overdue_mail_for_dead_host_bounces_after_grace_period() {
-    let mut world = LeaderHarness::new();
-    let items: Vec<ItemId> = (1..=30).map(|number| world.append(number)).collect();
-    let mut world = world.elected_after(WEEK);
-    let session = world.open(1);
-    world.busy(session);
-    let commands = world.advance(session, 14 * MINUTE);
-    assert_eq!(timers(&commands), 0);
-    let commands = world.advance(session, 2 * MINUTE);
-    assert_eq!(timers(&commands), items.len());
-    assert!(!items.iter().any(|item| world.is_queued(*item)));
+    let mut harness = LeaderHarness::new();
+    let items: Vec<ItemId> = (1..=30).map(|number| harness.append(number)).collect();
+    let mut harness = harness.elected_after(WEEK);
+    let session = harness.open_session(1);
+    harness.mark_unreachable(session);
+    let commands = harness.advance(session, 14 * MINUTE);
+    assert_eq!(count_timer_commands(&commands), 0);
+    let commands = harness.advance(session, 2 * MINUTE);
+    assert_eq!(count_timer_commands(&commands), items.len());
+    assert!(!items.iter().any(|item| harness.is_queued(*item)));
 }
 
 /// Mail not yet offered to a deferring host must not bounce 15 minutes after an outage.
 #[test]
 fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
-    let mut world = LeaderHarness::new();
-    let item = world.append(1);
-    let mut world = world.elected_after(WEEK);
-    let session = world.open(1);
-    world.busy(session);
+    let mut harness = LeaderHarness::new();
+    let item = harness.append(1);
+    let mut harness = harness.elected_after(WEEK);
+    let session = harness.open_session(1);
+    harness.mark_unreachable(session);
     let destination = message::Destination::from_canonical("example.net");
-    world
+    harness
         .leader
         .scheduler
         .mark_reachable(LeaseSessionId(session), &destination);
-    let commands = world.advance(session, 20 * MINUTE);
-    assert_eq!(timers(&commands), 0);
-    assert!(world.is_queued(item));
+    let commands = harness.advance(session, 20 * MINUTE);
+    assert_eq!(count_timer_commands(&commands), 0);
+    assert!(harness.is_queued(item));
 }
 
 /// After an overnight suspend, senders must not get a delay notification just before the mail is
 /// delivered.
 #[test]
 fn no_delay_notification_before_an_attempt() {
-    let mut world = LeaderHarness::new();
-    world.append(1);
-    let mut world = world.elected_after(Duration::from_secs(10 * 3_600));
-    let session = world.open(1);
-    let commands = world.advance(session, Duration::from_secs(5));
-    assert_eq!(timers(&commands), 0);
-    let handed_out = world.handed_out();
+    let mut harness = LeaderHarness::new();
+    harness.append(1);
+    let mut harness = harness.elected_after(Duration::from_secs(10 * 3_600));
+    let session = harness.open_session(1);
+    let commands = harness.advance(session, Duration::from_secs(5));
+    assert_eq!(count_timer_commands(&commands), 0);
+    let handed_out = harness.take_handouts();
     assert_eq!(handed_out.len(), 1);
-    world.fail(session, handed_out[0]);
-    world.busy(session);
-    let commands = world.advance(session, 15 * MINUTE);
-    assert_eq!(timers(&commands), 1, "it could not be delivered");
+    harness.defer_unreachable(session, handed_out[0]);
+    harness.mark_unreachable(session);
+    let commands = harness.advance(session, 15 * MINUTE);
+    assert_eq!(
+        count_timer_commands(&commands),
+        1,
+        "it could not be delivered"
+    );
 }
 
 /// Due timers must not be limited to 64 per second, or a million of them would block everything
 /// else for hours.
 #[test]
 fn due_timers_are_processed_without_waiting() {
-    let mut world = LeaderHarness::new();
+    let mut harness = LeaderHarness::new();
     for number in 1..=300 {
-        world.append(number);
+        harness.append(number);
     }
-    let mut world = world.elected_after(WEEK);
-    let session = world.open(1);
-    world.busy(session);
-    world.advance(session, 15 * MINUTE - Duration::from_secs(15));
-    world.now += Duration::from_secs(20);
+    let mut harness = harness.elected_after(WEEK);
+    let session = harness.open_session(1);
+    harness.mark_unreachable(session);
+    harness.advance(session, 15 * MINUTE - Duration::from_secs(15));
+    harness.now += Duration::from_secs(20);
     let mut due = 0;
     let environment = Environment {
         slept_ms: 0,
-        voters_supported_version: world.voters_supported_version,
+        voters_supported_version: harness.voters_supported_version,
     };
-    // No time passes: only entries are applied.
+    // Run the leader repeatedly without advancing time. All 300 timers must still fire.
     for _ in 0..40 {
-        world.turn(|leader, cx| leader.run(environment, cx));
-        due += timers(&world.apply());
+        harness.with_context(|leader, cx| leader.run(environment, cx));
+        due += count_timer_commands(&harness.apply());
     }
     assert_eq!(due, 300);
 }
@@ -266,20 +284,20 @@ fn due_timers_are_processed_without_waiting() {
 /// Timers fire on time even when overdue mail awaiting an attempt precedes them in the index.
 #[test]
 fn overdue_mail_does_not_block_other_timers() {
-    let mut world = LeaderHarness::new();
-    // More than one scan looks at, and far more than the node takes at once.
+    let mut harness = LeaderHarness::new();
+    // Queue more messages than one timer scan covers, and far more than the node can lease at once.
     for number in 1..=3_000 {
-        world.append(number);
+        harness.append(number);
     }
-    let mut world = world.elected_after(WEEK);
-    world.leader.set_retry(queue::retry::Policy {
+    let mut harness = harness.elected_after(WEEK);
+    harness.leader.set_retry(queue::retry::RetryPolicy {
         notice_ms: Some(60_000),
         ..Default::default()
     });
-    let session = world.open(1);
-    world.advance(session, Duration::from_secs(1));
-    let late = world.append_at(WALL + WEEK.as_millis() as u64, 9_999);
-    world.advance(session, Duration::from_secs(70));
-    let row = world.rows.items().get(&late);
+    let session = harness.open_session(1);
+    harness.advance(session, Duration::from_secs(1));
+    let late = harness.append_at(START_WALL_MS + WEEK.as_millis() as u64, 9_999);
+    harness.advance(session, Duration::from_secs(70));
+    let row = harness.rows.items().get(&late);
     assert!(row.is_some_and(|row| row.notice_sent));
 }

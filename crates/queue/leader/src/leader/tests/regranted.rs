@@ -4,42 +4,42 @@ use queue::{LeaseSessionId, SettleItem};
 
 use super::*;
 
-/// A node reattaches and lists an old grant, because nobody answered its settle. It never received
-/// the new grant: the stream broke. Without another handout the item would stay leased until its
-/// deadline.
+/// A node reattaches and lists an old lease token, because its delivery result was never
+/// acknowledged and the stream broke before it received the new lease. Unless the item is resent,
+/// it would stay leased until its deadline.
 #[test]
 fn item_listed_under_old_token_is_resent() {
-    let mut world = LeaderHarness::new();
-    let session = world.open(1);
-    let item = world.append(1);
-    let former = world.granted(item).expect("the express lane");
+    let mut harness = LeaderHarness::new();
+    let session = harness.open_session(1);
+    let item = harness.append(1);
+    let former = harness.lease_token(item).expect("the express lane");
     let settle = SettleItem {
         item,
         token: former,
         session: LeaseSessionId(session),
         release: true,
         results: Vec::new(),
-        retry: None,
+        retry_at: None,
         give_up: false,
         reports: Vec::new(),
     };
-    let request = world.request();
-    world.turn(|leader, cx| leader.decide_settle(settle, request, cx));
-    world.run();
-    world.run();
-    let token = world.granted(item).expect("it is due at once");
+    let request = harness.next_request_id();
+    harness.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
+    harness.run();
+    harness.run();
+    let token = harness.lease_token(item).expect("it is due at once");
     assert!(token > former);
 
-    let mut given = |token: queue::LeaseToken| {
-        world.take_events();
-        world.send_lease_request(reattach(session, item, token.0));
-        let events = world.take_events().into_iter();
+    let mut resent_tokens = |token: queue::LeaseToken| {
+        harness.take_events();
+        harness.send_lease_request(reattach(session, item, token.0));
+        let events = harness.take_events().into_iter();
         let handouts = events.filter_map(|what| match what {
             What::Handout(handout) => Some(handout.token),
             _ => None,
         });
         handouts.collect::<Vec<_>>()
     };
-    assert_eq!(given(former), [token.0]);
-    assert!(given(token).is_empty(), "it has that one");
+    assert_eq!(resent_tokens(former), [token.0]);
+    assert!(resent_tokens(token).is_empty(), "it has that one");
 }

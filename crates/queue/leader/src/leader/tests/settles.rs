@@ -1,4 +1,4 @@
-//! Tests when batched settles are proposed.
+//! Tests when batched delivery results (settles) are proposed to the log.
 
 use queue::{LeaseSessionId, RecipientResult, SettleItem, Verdict};
 
@@ -6,16 +6,16 @@ use super::*;
 
 /// Returns a leader that has just received the result of a leased item.
 fn leader_with_result(verdict: Verdict, with_credit: bool) -> LeaderHarness {
-    let mut world = LeaderHarness::new();
-    let session = LeaseSessionId(world.open(1));
-    let item = world.append(1);
-    let ItemState::Leased { token, .. } = world.rows.items().get(&item).unwrap().state else {
+    let mut harness = LeaderHarness::new();
+    let session = LeaseSessionId(harness.open_session(1));
+    let item = harness.append(1);
+    let ItemState::Leased { token, .. } = harness.rows.items().get(&item).unwrap().state else {
         panic!("it has no express grant");
     };
-    while !with_credit && world.streams.has_credit() {
-        world.append(2 + u128::from(world.index));
+    while !with_credit && harness.streams.has_credit() {
+        harness.append(2 + u128::from(harness.index));
     }
-    world.run();
+    harness.run();
     let result = RecipientResult {
         recipient: 0,
         verdict,
@@ -41,13 +41,13 @@ fn leader_with_result(verdict: Verdict, with_credit: bool) -> LeaderHarness {
         session,
         release: false,
         results: vec![result],
-        retry: None,
+        retry_at: None,
         give_up: false,
         reports: Vec::new(),
     };
-    let request = world.request();
-    world.turn(|leader, cx| leader.decide_settle(settle, request, cx));
-    world
+    let request = harness.next_request_id();
+    harness.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
+    harness
 }
 
 fn has_settle(commands: &[Command]) -> bool {
@@ -55,25 +55,25 @@ fn has_settle(commands: &[Command]) -> bool {
 }
 
 #[test]
-fn a_success_goes_with_the_next_append() {
-    let mut world = leader_with_result(Verdict::Delivered, true);
-    assert!(!has_settle(&world.run()));
+fn successful_settle_is_proposed_with_next_append() {
+    let mut harness = leader_with_result(Verdict::Delivered, true);
+    assert!(!has_settle(&harness.run()));
     let body = Bytes::from_static(b"\r\n");
-    let facts = Box::new(facts(Ulid::from_parts(WALL, 2 << 8), &body));
-    world.send_append(AppendKind::Message { facts, body });
+    let facts = Box::new(facts(Ulid::from_parts(START_WALL_MS, 2 << 8), &body));
+    harness.send_append(AppendKind::Message { facts, body });
     assert!(matches!(
-        world.apply()[..],
+        harness.apply()[..],
         [Command::Settle(_), Command::Append(_)]
     ));
 }
 
 #[test]
-fn a_success_goes_alone_when_no_append_comes() {
-    let mut world = leader_with_result(Verdict::Delivered, true);
-    let wake = world.leader.next_wake(&world.streams, world.now);
-    assert_eq!(wake, world.now + SETTLE_WAIT);
-    world.now = wake;
-    assert!(has_settle(&world.run()));
+fn successful_settle_is_proposed_after_timeout() {
+    let mut harness = leader_with_result(Verdict::Delivered, true);
+    let wake = harness.leader.next_wake(&harness.streams, harness.now);
+    assert_eq!(wake, harness.now + SETTLE_WAIT);
+    harness.now = wake;
+    assert!(has_settle(&harness.run()));
 }
 
 #[test]
@@ -88,10 +88,10 @@ fn urgent_settles_wait_only_one_window() {
 
 #[test]
 fn a_success_is_applied_before_its_lease_session_is_replaced() {
-    let mut world = leader_with_result(Verdict::Delivered, true);
-    world.send_lease_request(open(2));
+    let mut harness = leader_with_result(Verdict::Delivered, true);
+    harness.send_lease_request(open(2));
     assert!(matches!(
-        world.apply()[..],
+        harness.apply()[..],
         [Command::Settle(_), Command::OpenSession(_)]
     ));
 }

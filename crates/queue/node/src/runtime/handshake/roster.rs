@@ -62,13 +62,13 @@ pub enum SteerRefusal {
 impl Handshake {
     /// Watches the cluster's node list.
     pub fn watch_membership(&self) -> watch::Receiver<MembershipUpdate> {
-        self.news.subscribe()
+        self.membership.subscribe()
     }
 
-    /// Peer addresses of all nodes: as the control group's leader last said, else those of the
-    /// first nodes.
+    /// Returns the peer addresses of all nodes as last sent by the control group's leader, or those
+    /// of `--initial-cluster` if none were received yet.
     pub fn addresses(&self, config: &Config) -> BTreeMap<u64, String> {
-        let watch_membership = self.news.borrow();
+        let watch_membership = self.membership.borrow();
         if watch_membership.roster.nodes.is_empty() {
             return config.initial_cluster.clone();
         }
@@ -107,23 +107,23 @@ impl Handshake {
                 return Err(Error::Refused(refused));
             }
             let own = self.lock().identity.clone();
-            let roster = self.news.borrow().roster.clone();
+            let roster = self.membership.borrow().roster.clone();
             let row = roster.nodes.get(&own.node);
             if row.is_some_and(|row| row.incarnation == own.incarnation.to_be_bytes()) {
-                return self.persist_membership(config, own.known).await;
+                return self.persist_membership(config, own.peer_incarnations).await;
             }
             let _ = tokio::time::timeout(INTRODUCTION_INTERVAL, watch_membership.changed()).await;
         }
     }
 
     /// Returns a rejection message if the introducing node was removed from the cluster.
-    pub(super) fn removed(&self, asking: &Introduction) -> Option<String> {
-        let watch_membership = self.news.borrow();
+    pub(super) fn removal_refusal(&self, peer: &Introduction) -> Option<String> {
+        let watch_membership = self.membership.borrow();
         let roster = &watch_membership.roster;
         let gone = !roster.nodes.is_empty()
-            && !roster.nodes.contains_key(&asking.node)
-            && asking.node <= roster.highest;
-        let (node, highest) = (asking.node, roster.highest);
+            && !roster.nodes.contains_key(&peer.node)
+            && peer.node <= roster.highest;
+        let (node, highest) = (peer.node, roster.highest);
         gone.then(|| SteerRefusal::Removed { node, highest }.to_string())
     }
 
@@ -138,14 +138,14 @@ impl Handshake {
     ) -> Result<(), SteerRefusal> {
         let roster = roster(wire)?;
         let mut inner = self.lock();
-        inner.may_steer(name, wire)?;
+        inner.check_sender_is_control_leader(name, wire)?;
         let own = &inner.identity;
         if own.state == StoreState::Joining && !roster.nodes.contains_key(&own.node) {
             return Err(SteerRefusal::NotAdded(own.node));
         }
         if let Some(refusal) = exclusion_reason(own, wire, &roster) {
             let text = refusal.to_string();
-            self.news.send_if_modified(|watch_membership| {
+            self.membership.send_if_modified(|watch_membership| {
                 let new = watch_membership.refused != text;
                 watch_membership.refused.clone_from(&text);
                 new
@@ -156,21 +156,21 @@ impl Handshake {
         for (id, row) in &roster.nodes {
             let incarnation = u128::from_be_bytes(row.incarnation);
             if *id != own.node && incarnation != 0 {
-                identity.known.entry(*id).or_insert(incarnation);
+                identity.peer_incarnations.entry(*id).or_insert(incarnation);
             }
         }
         let dir = &self.settings.dir;
         if identity != *own {
             identity.save(&RealDisk, dir)?;
         }
-        let changed = self.news.borrow().roster != roster;
+        let changed = self.membership.borrow().roster != roster;
         if changed && let Err(error) = roster.save(&RealDisk, dir) {
             tracing::warn!(%error, "cannot save the list of nodes; it is fetched again after a restart");
         }
         inner.identity = identity;
-        inner.steer_term = wire.term;
+        inner.control_leader_term = wire.term;
         drop(inner);
-        self.news.send_if_modified(|watch_membership| {
+        self.membership.send_if_modified(|watch_membership| {
             watch_membership.roster = roster;
             changed
         });
@@ -191,9 +191,13 @@ impl Handshake {
 }
 
 impl super::Inner {
-    /// Whether the sender is the control group's leader of this cluster, as far as can be seen
-    /// here.
-    fn may_steer(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), SteerRefusal> {
+    /// Checks, as far as this node can tell, that the request comes from the current leader of this
+    /// cluster's control group.
+    fn check_sender_is_control_leader(
+        &self,
+        name: &str,
+        wire: &v1::SteerRequest,
+    ) -> Result<(), SteerRefusal> {
         let own = &self.identity;
         let (node, from) = (own.node, wire.from_node);
         if wire.cluster_id != own.cluster.0[..] {
@@ -213,11 +217,11 @@ impl super::Inner {
             return Err(SteerRefusal::Bootstrapping(node));
         }
         let incarnation = incarnation(&wire.from_incarnation)?;
-        let known = own.known.get(&from);
+        let known = own.peer_incarnations.get(&from);
         if from != node && known.is_some_and(|known| *known != incarnation) {
             return Err(SteerRefusal::SenderReusedId(from));
         }
-        if wire.term < self.steer_term {
+        if wire.term < self.control_leader_term {
             return Err(SteerRefusal::StaleTerm);
         }
         Ok(())

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use message::{Destination, Digest, Ulid};
 use queue::ClusterId;
-use queue::{Append, Command, ItemFacts, LogEntry, MessageFacts, Rows as _, Timestamp};
+use queue::{Append, Command, ItemEnvelope, LogEntry, MessageEnvelope, Rows as _, Timestamp};
 use replica::node::SnapshotMeta;
-use replica::snapshot::{Encoder, Staging};
+use replica::snapshot::{SnapshotEncoder, Staging};
 use replica::state::ExpectedDigest;
 use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
@@ -24,9 +24,10 @@ use crate::runtime::{Health, Helpers};
 
 const INCARNATION: u128 = 42;
 const GROUP: u32 = 1;
-/// Index and term on the receiver before (`OLD`) and after (`NEW`) the snapshot.
-const OLD: (u64, u64) = (5, 1);
-const NEW: (u64, u64) = (40, 4);
+/// `(index, term)` of the last applied entry on the receiving replica, before
+/// (`APPLIED_BEFORE_SNAPSHOT`) and after (`APPLIED_AFTER_SNAPSHOT`) the snapshot is installed.
+const APPLIED_BEFORE_SNAPSHOT: (u64, u64) = (5, 1);
+const APPLIED_AFTER_SNAPSHOT: (u64, u64) = (40, 4);
 
 fn config(dir: &Path, tls: &Arc<NodeTls>) -> Config {
     let address = "127.0.0.1:1".parse().unwrap();
@@ -50,7 +51,7 @@ fn config(dir: &Path, tls: &Arc<NodeTls>) -> Config {
             log_bytes: None,
             silence: Duration::from_secs(1),
         },
-        retry: tokio::sync::watch::channel(queue::retry::Policy::default()).1,
+        retry: tokio::sync::watch::channel(queue::retry::RetryPolicy::default()).1,
         history: Default::default(),
         report_settings: tokio::sync::watch::channel(Some(Arc::default())).1,
         local: Default::default(),
@@ -74,15 +75,15 @@ fn body(index: u64) -> Bytes {
     (0..100_000).map(octet).collect::<Vec<_>>().into()
 }
 
-fn append(index: u64) -> LogEntry {
-    let items = vec![ItemFacts {
+fn append_entry(index: u64) -> LogEntry {
+    let items = vec![ItemEnvelope {
         destination: Destination::from_canonical("example.org"),
         recipients: vec![Arc::from("a@example.org")],
         owner: None,
         hold: None,
         dsn: Vec::new(),
     }];
-    let facts = MessageFacts {
+    let facts = MessageEnvelope {
         message: Ulid::from_bytes(u128::from(index).to_be_bytes()),
         tenant: "default".into(),
         class: "default".into(),
@@ -106,31 +107,31 @@ fn append(index: u64) -> LogEntry {
         command: Command::Append(Box::new(Append {
             facts,
             expires: Timestamp(1_000_000),
-            notice: None,
-            grant_to: vec![],
+            delay_notice_at: None,
+            express_grants: vec![],
         })),
     }
 }
 
-fn apply(rows: &mut GroupState, index: u64, term: u64, location: wal::Location) {
-    let effects = queue::apply(rows, index, &append(index));
+fn apply_append(rows: &mut GroupState, index: u64, term: u64, location: wal::Location) {
+    let effects = queue::apply(rows, index, &append_entry(index));
     track_body_locations(rows, index, Some(location), &effects);
     rows.set_applied(index, term);
 }
 
 /// Stages a snapshot as if from another replica: entries 11 to 40, one message each.
-fn stage(dir: &Path, id: u64) -> SnapshotMeta {
+fn stage_snapshot(dir: &Path, id: u64) -> SnapshotMeta {
     let other = TempDir::new().unwrap();
-    let store = Store::open(other.path(), StoreConfig::default()).unwrap();
+    let store = MetadataStore::open(other.path(), StoreConfig::default()).unwrap();
     let mut rows = store.group(GROUP).unwrap();
-    for index in 11..=NEW.0 {
+    for index in 11..=APPLIED_AFTER_SNAPSHOT.0 {
         let location = wal::Location {
             segment: 1,
             offset: index as u32,
             context_len: 0,
             data_len: 100_000,
         };
-        apply(&mut rows, index, NEW.1, location);
+        apply_append(&mut rows, index, APPLIED_AFTER_SNAPSHOT.1, location);
     }
     let members = Membership {
         voters: vec![1, 2, 3],
@@ -140,7 +141,7 @@ fn stage(dir: &Path, id: u64) -> SnapshotMeta {
     let flush = store.freeze([&mut rows]).unwrap();
     store.finish_flush(flush.run().unwrap(), [&mut rows]);
     let export = store.export(GROUP).unwrap().unwrap();
-    let mut encoder = Encoder::default();
+    let mut encoder = SnapshotEncoder::default();
     export
         .rows(|table, key, value| {
             encoder.row(table, key, value);
@@ -159,8 +160,8 @@ fn stage(dir: &Path, id: u64) -> SnapshotMeta {
     staged.finish().unwrap();
     SnapshotMeta {
         id,
-        index: NEW.0,
-        term: NEW.1,
+        index: APPLIED_AFTER_SNAPSHOT.0,
+        term: APPLIED_AFTER_SNAPSHOT.1,
         members,
         body_bytes: 0,
     }
@@ -168,7 +169,7 @@ fn stage(dir: &Path, id: u64) -> SnapshotMeta {
 
 /// Copies a directory. Retries because `cp` fails if the log renames a spare segment during the
 /// copy.
-fn copy_of(dir: &std::path::Path) -> TempDir {
+fn copy_dir(dir: &std::path::Path) -> TempDir {
     for _ in 0..20 {
         let copy = TempDir::new().unwrap();
         let done = std::process::Command::new("cp")
@@ -184,14 +185,14 @@ fn copy_of(dir: &std::path::Path) -> TempDir {
 }
 
 /// An initialized node with five messages in its log and store.
-struct Node {
+struct TestNode {
     config: Config,
     replica: u32,
     _dir: TempDir,
 }
 
-impl Node {
-    fn new() -> Node {
+impl TestNode {
+    fn new() -> TestNode {
         let dir = TempDir::new().unwrap();
         let config = config(&dir.path().join("data"), &tls(dir.path()));
         std::fs::create_dir_all(&config.dir).unwrap();
@@ -202,28 +203,28 @@ impl Node {
         let rows = it.state.shards.get_mut(&GROUP).unwrap();
         let entry = |index| Entry {
             index,
-            term: OLD.1,
+            term: APPLIED_BEFORE_SNAPSHOT.1,
             kind: EntryKind::Normal,
             context: Bytes::from_static(b"command"),
             data: body(index),
         };
-        let (term, vote, commit) = (OLD.1, 1, OLD.0);
+        let (term, vote, commit) = (APPLIED_BEFORE_SNAPSHOT.1, 1, APPLIED_BEFORE_SNAPSHOT.0);
         let task = WriteTask {
             group: replica,
             number: 1,
-            entries: (1..=OLD.0).map(entry).collect(),
+            entries: (1..=APPLIED_BEFORE_SNAPSHOT.0).map(entry).collect(),
             hard_state: Some(HardState { term, vote, commit }),
             reset: None,
             urgent: false,
         };
         let written = it.writer.write(&[task]).unwrap();
         for (index, location) in &written[0].locations {
-            apply(rows, *index, OLD.1, *location);
+            apply_append(rows, *index, APPLIED_BEFORE_SNAPSHOT.1, *location);
         }
         let flush = it.state.store.freeze([&mut *rows]).unwrap();
         it.state.store.finish_flush(flush.run().unwrap(), [rows]);
         it.writer.mark_durable().unwrap();
-        Node {
+        TestNode {
             config,
             replica,
             _dir: dir,
@@ -232,32 +233,39 @@ impl Node {
 
     /// Recovers a copy of the directory twice and returns the applied index.
     fn recover_copy(&self, when: &str) -> u64 {
-        let copy = copy_of(&self.config.dir);
+        let copy = copy_dir(&self.config.dir);
         let mut config = self.config.clone();
         config.dir = copy.path().join("data");
-        let first = self.check(&config, when);
-        let second = self.check(&config, when);
+        let first = self.recover_and_verify(&config, when);
+        let second = self.recover_and_verify(&config, when);
         assert_eq!(first, second, "{when}: a start after the start");
         first
     }
 
     /// Checks that all referenced bodies are intact and that the log and the store are consistent.
-    fn check(&self, config: &Config, when: &str) -> u64 {
+    fn recover_and_verify(&self, config: &Config, when: &str) -> u64 {
         let found = recover(config, INCARNATION);
         let mut found = found.unwrap_or_else(|error| panic!("{when}: {error}"));
         assert!(found.damaged.is_empty(), "{when}: {:?}", found.damaged);
         let rows = found.state.shards.get_mut(&GROUP).unwrap();
         let applied = rows.applied();
-        assert!([OLD, NEW].contains(&applied), "{when}: {applied:?}");
+        assert!(
+            [APPLIED_BEFORE_SNAPSHOT, APPLIED_AFTER_SNAPSHOT].contains(&applied),
+            "{when}: {applied:?}"
+        );
         let status = found.groups[&GROUP].status();
-        let expected = match applied == OLD {
-            true => (1, OLD.0),
-            false => (NEW.0 + 1, NEW.0),
+        let expected = match applied == APPLIED_BEFORE_SNAPSHOT {
+            true => (1, APPLIED_BEFORE_SNAPSHOT.0),
+            false => (APPLIED_AFTER_SNAPSHOT.0 + 1, APPLIED_AFTER_SNAPSHOT.0),
         };
         assert_eq!((status.first, status.last), expected, "{when}");
         assert_eq!(status.applied, applied.0, "{when}");
         let messages = rows.messages().range(None, 1_000);
-        let count = if applied == OLD { 5 } else { 30 };
+        let count = if applied == APPLIED_BEFORE_SNAPSHOT {
+            5
+        } else {
+            30
+        };
         assert_eq!(messages.len(), count, "{when}: replaced, not merged");
         for (message, row) in messages {
             let expected_digests = ExpectedDigest {
@@ -279,11 +287,11 @@ impl Node {
 /// Simulates a crash between each pair of steps of a snapshot install, with a real store and log
 /// (Curvine#1551, etcd#12691).
 #[test]
-fn trap_4_snapshot_install_is_atomic_across_crashes() {
-    let node = Node::new();
-    assert_eq!(node.recover_copy("before"), OLD.0);
-    let made = stage(&node.config.dir, 99);
-    assert_eq!(node.recover_copy("staged"), OLD.0);
+fn snapshot_install_is_atomic_across_crashes() {
+    let node = TestNode::new();
+    assert_eq!(node.recover_copy("before"), APPLIED_BEFORE_SNAPSHOT.0);
+    let made = stage_snapshot(&node.config.dir, 99);
+    assert_eq!(node.recover_copy("staged"), APPLIED_BEFORE_SNAPSHOT.0);
     let mut it = recover(&node.config, INCARNATION).unwrap();
     let (log, mail) = mpsc::channel();
     let (importer, replica) = (it.state.store.importer(), node.replica);
@@ -294,7 +302,8 @@ fn trap_4_snapshot_install_is_atomic_across_crashes() {
         install(&staging, &helper, replica, &installed, &importer, &log)
     });
     let mut writes = 0;
-    // Runs until the installer drops its sender.
+    // Act as the log thread until the installer drops its sender, and check recovery before and
+    // after each body write.
     while let Ok(event) = mail.recv() {
         let LogEvent::Bodies {
             pin_owner: who,
@@ -306,18 +315,24 @@ fn trap_4_snapshot_install_is_atomic_across_crashes() {
             continue;
         };
         writes += 1;
-        assert_eq!(node.recover_copy("rows are there"), OLD.0);
+        assert_eq!(
+            node.recover_copy("rows are there"),
+            APPLIED_BEFORE_SNAPSHOT.0
+        );
         let written = it.writer.write_bodies(replica, &bodies).unwrap();
         let segments = written.iter().map(|location| location.segment);
         it.writer.segments().pin(who, segments);
-        assert_eq!(node.recover_copy("bodies are written"), OLD.0);
+        assert_eq!(
+            node.recover_copy("bodies are written"),
+            APPLIED_BEFORE_SNAPSHOT.0
+        );
         reply.send(Ok(written)).unwrap();
     }
     assert!(writes >= 2, "{writes}");
     let switched = installing.join().unwrap().unwrap();
     assert_eq!(
         node.recover_copy("switched, and the log is the old one"),
-        NEW.0
+        APPLIED_AFTER_SNAPSHOT.0
     );
     it.state.store.finish_import(switched);
     let reset = WriteTask {
@@ -325,25 +340,28 @@ fn trap_4_snapshot_install_is_atomic_across_crashes() {
         number: 2,
         entries: Vec::new(),
         hard_state: None,
-        reset: Some(NEW),
+        reset: Some(APPLIED_AFTER_SNAPSHOT),
         urgent: true,
     };
     it.writer.write(&[reset]).unwrap();
-    assert_eq!(node.recover_copy("the log begins at the snapshot"), NEW.0);
+    assert_eq!(
+        node.recover_copy("the log begins at the snapshot"),
+        APPLIED_AFTER_SNAPSHOT.0
+    );
     it.writer.mark_durable().unwrap();
-    assert_eq!(node.recover_copy("marked"), NEW.0);
+    assert_eq!(node.recover_copy("marked"), APPLIED_AFTER_SNAPSHOT.0);
 }
 
 /// Recovery must notice a missing segment that the log no longer needs but that still holds queued
 /// mail.
 #[test]
 fn recovery_reports_bodies_in_deleted_segments() {
-    let node = Node::new();
+    let node = TestNode::new();
     let mut it = recover(&node.config, INCARNATION).unwrap();
     // Write queued mail into segments that the log has fully truncated.
     let rows = it.state.shards.get_mut(&GROUP).unwrap();
     let mut places = BTreeMap::new();
-    for index in OLD.0 + 1..=60 {
+    for index in APPLIED_BEFORE_SNAPSHOT.0 + 1..=60 {
         let entry = Entry {
             index,
             term: 1,
@@ -363,8 +381,8 @@ fn recovery_reports_bodies_in_deleted_segments() {
         let written = it.writer.write(&[task]).unwrap();
         let location = written[0].locations[0].1;
         places.insert(index, location);
-        apply(rows, index, 1, location);
-        it.writer.set_group_state(node.replica, (index, 1));
+        apply_append(rows, index, 1, location);
+        it.writer.set_truncation_point(node.replica, (index, 1));
     }
     let flush = it.state.store.freeze([&mut *rows]).unwrap();
     it.state.store.finish_flush(flush.run().unwrap(), [rows]);

@@ -1,9 +1,9 @@
-//! Installs a staged snapshot on a dedicated thread. Bodies are written to the log and rows to a
-//! store slot, then one batch activates both. Only then is Raft notified and the log reset to the
-//! snapshot.
+//! Installs a staged (fully received) snapshot on a dedicated thread. Message bodies are written to
+//! the log and state rows to an inactive slot of the metadata store. One atomic batch then
+//! activates both. Only then is Raft notified and the log reset to the snapshot.
 //!
-//! A crash before the batch leaves the old state. A crash after it is completed at the next start
-//! (see `recover`).
+//! A crash before the batch leaves the old state. After a later crash, the install is completed at
+//! the next start (see `recover`).
 
 use std::sync::mpsc::{self, Sender};
 
@@ -11,14 +11,14 @@ use bytes::Bytes;
 use queue::control::group_of;
 use replica::node::SnapshotMeta;
 use replica::snapshot::{Record, Staging};
-use replica::state::{CompletedImport, Import, Importer};
+use replica::state::{CompletedImport, SnapshotImport, SnapshotImporter};
 use wal::{Location, WriteError};
 
 use crate::event::{InstallError, LogEvent};
 use crate::runtime::Helper;
 
-/// Body bytes per log write.
-const WRITE_BYTES: usize = 2 << 20;
+/// Number of message body bytes to buffer before each write to the log.
+const WRITE_BATCH_BYTES: usize = 2 << 20;
 
 /// Installs a staged snapshot into `replica` (a log group ID). Blocks until it is written.
 ///
@@ -28,37 +28,37 @@ pub fn install(
     staging: &Staging,
     helper: &Helper,
     replica: u32,
-    made: &SnapshotMeta,
-    importer: &Importer,
+    snapshot: &SnapshotMeta,
+    importer: &SnapshotImporter,
     log: &Sender<LogEvent>,
 ) -> Result<CompletedImport, InstallError> {
     let mut bodies = BodyWriter {
         helper,
         log,
         replica,
-        id: made.id,
-        waiting: Vec::new(),
-        bytes: 0,
+        snapshot_id: snapshot.id,
+        pending: Vec::new(),
+        pending_bytes: 0,
     };
     let mut import = importer.begin(replica)?;
-    staging.read(group_of(replica), made.id, |record| {
+    staging.read(group_of(replica), snapshot.id, |record| {
         match record {
             Record::Row { table, key, value } => import.row(table, &key, &value)?,
             Record::Body {
                 index,
                 extents,
-                octets: bytes,
+                live_bytes: bytes,
                 data,
             } => bodies.add(index, extents, bytes, data, &mut import)?,
             Record::End => {}
         }
         match bodies.helper.should_stop() {
-            true => Err(InstallError::Ends),
+            true => Err(InstallError::ShuttingDown),
             false => Ok(()),
         }
     })?;
     bodies.write(&mut import)?;
-    Ok(import.switch((made.index, made.term))?)
+    Ok(import.switch((snapshot.index, snapshot.term))?)
 }
 
 /// Batches snapshot bodies and writes them to the log.
@@ -66,9 +66,9 @@ struct BodyWriter<'a> {
     helper: &'a Helper,
     log: &'a Sender<LogEvent>,
     replica: u32,
-    id: u64,
-    waiting: Vec<(u64, u32, u64, Bytes)>,
-    bytes: usize,
+    snapshot_id: u64,
+    pending: Vec<(u64, u32, u64, Bytes)>,
+    pending_bytes: usize,
 }
 
 impl BodyWriter<'_> {
@@ -78,32 +78,32 @@ impl BodyWriter<'_> {
         extents: u32,
         bytes: u64,
         data: Bytes,
-        import: &mut Import,
+        import: &mut SnapshotImport,
     ) -> Result<(), InstallError> {
-        self.bytes += data.len();
-        self.waiting.push((index, extents, bytes, data));
-        match self.bytes >= WRITE_BYTES {
+        self.pending_bytes += data.len();
+        self.pending.push((index, extents, bytes, data));
+        match self.pending_bytes >= WRITE_BATCH_BYTES {
             true => self.write(import),
             false => Ok(()),
         }
     }
 
-    fn write(&mut self, import: &mut Import) -> Result<(), InstallError> {
-        if self.waiting.is_empty() {
+    fn write(&mut self, import: &mut SnapshotImport) -> Result<(), InstallError> {
+        if self.pending.is_empty() {
             return Ok(());
         }
-        self.bytes = 0;
-        let waiting = std::mem::take(&mut self.waiting);
+        self.pending_bytes = 0;
+        let waiting = std::mem::take(&mut self.pending);
         let (reply, answer) = mpsc::channel();
         let bodies = waiting.iter().map(|it| (it.0, it.3.clone())).collect();
         let _ = self.log.send(LogEvent::Bodies {
-            pin_owner: self.id,
+            pin_owner: self.snapshot_id,
             replica: self.replica,
             bodies,
             reply,
         });
         let locations: Result<Vec<Location>, WriteError> =
-            answer.recv().map_err(|_| InstallError::Ends)?;
+            answer.recv().map_err(|_| InstallError::ShuttingDown)?;
         let locations = locations.map_err(|error| InstallError::Log(error.to_string()))?;
         for ((index, extents, bytes, _), location) in waiting.into_iter().zip(locations) {
             import.body(index, extents, bytes, location)?;

@@ -24,7 +24,7 @@ use crate::mailbox::Mailbox;
 use crate::peer::Peers;
 use replica::node::SnapshotInput;
 use replica::snapshot::Staging;
-use replica::state::Export;
+use replica::state::SnapshotExport;
 use wal::LogReader;
 
 /// Maximum concurrent outgoing snapshots per node. Each competes with mail for disk reads.
@@ -34,24 +34,24 @@ const OUTGOING_MAX: usize = 2;
 const INCOMING_MAX: usize = 2;
 
 /// A snapshot that is ready to send or being sent.
-struct Outgoing {
-    /// `None` once sending has started.
-    export: Option<Export>,
-    /// Body bytes sent so far, out of an estimated `total`.
-    sent: Arc<AtomicU64>,
-    total: u64,
+struct OutgoingSnapshot {
+    /// The store data to send. `None` once sending has started.
+    export: Option<SnapshotExport>,
+    /// Body bytes sent so far, out of an estimated `total_bytes`.
+    sent_bytes: Arc<AtomicU64>,
+    total_bytes: u64,
     /// Cancelled when the snapshot is no longer needed.
-    dropped: CancellationToken,
+    cancellation: CancellationToken,
 }
 
 /// A snapshot that is received, staged or being installed.
-struct Incoming {
+struct IncomingSnapshot {
     id: u64,
-    /// Bytes staged so far.
+    /// Bytes written to the snapshot's staging file so far.
     staged_bytes: u64,
     /// Total disk bytes required, for staging and the log.
     required_bytes: u64,
-    /// Its file is being removed.
+    /// Whether the snapshot's staging file is being deleted.
     is_discarded: bool,
 }
 
@@ -62,10 +62,10 @@ struct Inner {
     peers: Peers,
     health: Health,
     runtime: tokio::runtime::Handle,
-    outgoing: Mutex<BTreeMap<u64, Outgoing>>,
-    incoming: Mutex<BTreeMap<u32, Incoming>>,
+    outgoing: Mutex<BTreeMap<u64, OutgoingSnapshot>>,
+    incoming: Mutex<BTreeMap<u32, IncomingSnapshot>>,
     helpers: Helpers,
-    mender: BodyRepairer,
+    body_repairer: BodyRepairer,
 }
 
 /// The node's snapshot coordinator. Cheap to clone.
@@ -99,15 +99,15 @@ impl Snapshots {
             outgoing: Mutex::default(),
             incoming: Mutex::default(),
             helpers,
-            mender,
+            body_repairer: mender,
         })))
     }
 
-    fn outgoing(&self) -> MutexGuard<'_, BTreeMap<u64, Outgoing>> {
+    fn outgoing(&self) -> MutexGuard<'_, BTreeMap<u64, OutgoingSnapshot>> {
         self.0.outgoing.lock()
     }
 
-    fn incoming(&self) -> MutexGuard<'_, BTreeMap<u32, Incoming>> {
+    fn incoming(&self) -> MutexGuard<'_, BTreeMap<u32, IncomingSnapshot>> {
         self.0.incoming.lock()
     }
 
@@ -119,16 +119,16 @@ impl Snapshots {
         self.0.helpers.helper()
     }
 
-    /// Where snapshots are staged.
+    /// Returns the staging area, where received snapshots are stored until they are installed.
     pub fn staging(&self) -> &Staging {
         &self.0.staging
     }
 
-    /// Cancels all sends.
+    /// Cancels all outgoing snapshots.
     pub fn close(&self) {
         let mut outgoing = self.outgoing();
         for outgoing in outgoing.values() {
-            outgoing.dropped.cancel();
+            outgoing.cancellation.cancel();
         }
         // Snapshots that were never sent still hold a reference to the store.
         outgoing.clear();
@@ -140,14 +140,14 @@ impl Snapshots {
     }
 
     /// Registers a new snapshot and pins its segments until it is sent or dropped.
-    pub fn register_outgoing(&self, id: u64, export: Export) {
+    pub fn register_outgoing(&self, id: u64, export: SnapshotExport) {
         let segments = self.0.reader.segments();
         segments.pin(id, export.segments.iter().copied());
-        let outgoing = Outgoing {
-            total: export.body_bytes,
+        let outgoing = OutgoingSnapshot {
+            total_bytes: export.body_bytes,
             export: Some(export),
-            sent: Arc::default(),
-            dropped: CancellationToken::new(),
+            sent_bytes: Arc::default(),
+            cancellation: CancellationToken::new(),
         };
         self.outgoing().insert(id, outgoing);
     }
@@ -158,7 +158,7 @@ impl Snapshots {
         let Some(it) = outgoing.get(&id) else {
             return;
         };
-        it.dropped.cancel();
+        it.cancellation.cancel();
         if it.export.is_some() {
             outgoing.remove(&id);
             drop(outgoing);
@@ -169,7 +169,7 @@ impl Snapshots {
     /// Sends a registered snapshot in a new task.
     pub fn send(&self, group: u32, to: u64, id: u64, message: Message) {
         let report = SendGuard {
-            hub: self.clone(),
+            snapshots: self.clone(),
             group,
             to,
             id,
@@ -185,13 +185,16 @@ impl Snapshots {
         let Some(it) = outgoing.get(&id) else {
             return "snapshot".to_owned();
         };
-        let sent = it.sent.load(Ordering::Relaxed);
+        let sent = it.sent_bytes.load(Ordering::Relaxed);
         // Cap at 99%: the total is an estimate, and the receiver's final fsync is still pending.
-        let percent = (sent * 100).checked_div(it.total).unwrap_or(0).min(99);
+        let percent = (sent * 100)
+            .checked_div(it.total_bytes)
+            .unwrap_or(0)
+            .min(99);
         format!("snapshot {percent} %, {} MiB", sent >> 20)
     }
 
-    /// Returns the total bytes staged.
+    /// Returns the total bytes of received snapshots that are stored in staging files.
     pub fn staged_bytes(&self) -> u64 {
         self.incoming().values().map(|it| it.staged_bytes).sum()
     }
@@ -199,7 +202,7 @@ impl Snapshots {
     /// Cleans up after a snapshot event for a group that no longer has a replica on this node.
     pub fn handle_orphaned(&self, group: u32, input: SnapshotInput) {
         match input {
-            SnapshotInput::Made { made, .. } => {
+            SnapshotInput::Made { snapshot: made, .. } => {
                 made.iter().for_each(|it| self.cancel_outgoing(it.id))
             }
             SnapshotInput::Staged(message) => {
@@ -225,8 +228,8 @@ impl Snapshots {
 
     /// Deletes a group's staged snapshot once it is installed or no longer useful.
     pub fn discard(&self, group: u32, id: u64) {
-        // Keep the group's slot until the file is deleted, but release the lock, which async tasks
-        // also take.
+        // Keep the group's entry in the map until the file is deleted, but release the lock,
+        // because async tasks take it too.
         match self.incoming().get_mut(&group) {
             Some(it) if it.id == id && !it.is_discarded => it.is_discarded = true,
             _ => return,
@@ -240,7 +243,7 @@ impl Snapshots {
 
 /// Drop guard that reports the outcome of a send to Raft, however the task ends.
 struct SendGuard {
-    hub: Snapshots,
+    snapshots: Snapshots,
     group: u32,
     to: u64,
     id: u64,
@@ -249,12 +252,12 @@ struct SendGuard {
 
 impl Drop for SendGuard {
     fn drop(&mut self) {
-        self.hub.outgoing().remove(&self.id);
-        self.hub.0.reader.segments().unpin(self.id);
+        self.snapshots.outgoing().remove(&self.id);
+        self.snapshots.0.reader.segments().unpin(self.id);
         let (to, id, staged) = (self.to, self.id, self.staged);
         let outcome = if staged { "sent" } else { "failed" };
         metrics::counter!("postroad_snapshots_total", "outcome" => outcome).increment(1);
-        self.hub
+        self.snapshots
             .notify_raft(self.group, SnapshotInput::Sent { to, id, staged });
     }
 }

@@ -17,13 +17,13 @@ use tokio::task::JoinError;
 use tonic::Streaming;
 use wal::DiskUsage;
 
-use super::{INCOMING_MAX, Incoming, Snapshots};
+use super::{INCOMING_MAX, IncomingSnapshot, Snapshots};
 use crate::peer::PeerError;
 
-/// Chunks buffered between the network and the disk.
-const CHUNKS_AHEAD: usize = 2;
+/// Maximum number of snapshot chunks buffered between the network and the disk.
+const CHUNK_BUFFER_SIZE: usize = 2;
 
-/// Idle timeout for the sender.
+/// How long to wait for the sender's next snapshot chunk before aborting the transfer.
 const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Disk bytes that must remain free beyond what a snapshot needs.
@@ -84,19 +84,20 @@ pub enum StageError {
      other snapshots), {} MiB free; make room on this node's disk",
     needed >> 20,
     reserved >> 20,
-    others >> 20,
+    other_snapshots >> 20,
     free >> 20
 )]
 pub struct NoSpace {
     needed: u64,
     reserved: u64,
-    others: u64,
+    other_snapshots: u64,
     free: u64,
 }
 
-/// A group's slot among the incoming snapshots. Released on drop unless the transfer succeeded.
+/// A Raft group's reservation of one of the limited number of concurrent incoming snapshot
+/// transfers. Released on drop unless the transfer succeeded.
 struct IncomingSlot {
-    hub: Snapshots,
+    snapshots: Snapshots,
     group: u32,
     id: u64,
     keep: bool,
@@ -106,7 +107,7 @@ impl Drop for IncomingSlot {
     fn drop(&mut self) {
         if !self.keep {
             metrics::counter!("postroad_snapshots_total", "outcome" => "refused").increment(1);
-            self.hub.discard_later(self.group, self.id);
+            self.snapshots.discard_later(self.group, self.id);
         }
     }
 }
@@ -121,13 +122,13 @@ impl Snapshots {
         frame: v1::PeerFrame,
         mut chunks: Streaming<v1::SnapshotChunk>,
     ) -> Result<(), ReceiveError> {
-        let (group, message, made) = parse_first_frame(frame)?;
+        let (group, message, meta) = parse_first_frame(frame)?;
         let refused = |error| ReceiveError::Group { group, error };
-        let mut place = self.reserve_slot(group, &made).map_err(refused)?;
-        let staged = self.0.staging.begin(group, made.id);
+        let mut place = self.reserve_slot(group, &meta).map_err(refused)?;
+        let staged = self.0.staging.begin(group, meta.id);
         let staged = staged.map_err(|e| refused(StageError::Create(e)))?;
-        let (to, octets) = mpsc::channel(CHUNKS_AHEAD);
-        let (hub, id) = (self.clone(), made.id);
+        let (to, octets) = mpsc::channel(CHUNK_BUFFER_SIZE);
+        let (hub, id) = (self.clone(), meta.id);
         let writing = tokio::task::spawn_blocking(move || hub.stage(group, id, staged, octets));
         loop {
             let next = tokio::time::timeout(IDLE_TIMEOUT, chunks.message()).await;
@@ -145,16 +146,16 @@ impl Snapshots {
         drop(to);
         let written = writing.await.map_err(|e| refused(StageError::Task(e)))?;
         let octets = written.map_err(refused)?;
-        tracing::info!(group, index = made.index, octets, "a snapshot is staged");
+        tracing::info!(group, index = meta.index, octets, "a snapshot is staged");
         metrics::counter!("postroad_snapshots_total", "outcome" => "received").increment(1);
         place.keep = true;
         self.notify_raft(group, SnapshotInput::Staged(message));
         Ok(())
     }
 
-    fn reserve_slot(&self, group: u32, made: &SnapshotMeta) -> Result<IncomingSlot, StageError> {
-        // Bodies are stored twice: staged, then in the log.
-        let needed = made.body_bytes.saturating_mul(2) + SPARE_BYTES;
+    fn reserve_slot(&self, group: u32, meta: &SnapshotMeta) -> Result<IncomingSlot, StageError> {
+        // Message bodies take disk space twice: in the staging file and then in the log.
+        let needed = meta.body_bytes.saturating_mul(2) + SPARE_BYTES;
         let mut incoming = self.incoming();
         if let Some(other) = incoming.get(&group) {
             return Err(StageError::InProgress(other.id));
@@ -167,8 +168,8 @@ impl Snapshots {
             .map(|it| it.required_bytes.saturating_sub(it.staged_bytes))
             .sum();
         check_disk_space(&self.0.health.disk(), needed, others)?;
-        let id = made.id;
-        let it = Incoming {
+        let id = meta.id;
+        let it = IncomingSnapshot {
             id,
             staged_bytes: 0,
             required_bytes: needed,
@@ -176,7 +177,7 @@ impl Snapshots {
         };
         incoming.insert(group, it);
         Ok(IncomingSlot {
-            hub: self.clone(),
+            snapshots: self.clone(),
             group,
             id,
             keep: false,
@@ -189,12 +190,12 @@ impl Snapshots {
         group: u32,
         id: u64,
         mut staged: StagedSnapshot,
-        mut octets: mpsc::Receiver<Bytes>,
+        mut chunks: mpsc::Receiver<Bytes>,
     ) -> Result<u64, StageError> {
         let helper = self.helper();
         let mut checker = SnapshotDecoder::new(id);
         let mut places = SnapshotIndex::default();
-        while let Some(chunk) = octets.blocking_recv() {
+        while let Some(chunk) = chunks.blocking_recv() {
             if helper.should_stop() {
                 return Err(StageError::ShuttingDown);
             }
@@ -211,21 +212,27 @@ impl Snapshots {
             }
         }
         checker.finish()?;
-        let (octets, path) = (staged.bytes_written, staged.path.clone());
+        let (chunks, path) = (staged.bytes_written, staged.path.clone());
         staged.finish().map_err(StageError::Sync)?;
         places.verify(&path, || helper.should_stop())?;
-        Ok(octets)
+        Ok(chunks)
     }
 }
 
-/// Checks that the disk has room for `needed` bytes, given that other snapshots will use `others`
-/// more.
-fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), NoSpace> {
+/// Checks that the disk has room for `needed` bytes, given that other snapshots will use
+/// `other_snapshot_bytes` more.
+fn check_disk_space(
+    disk: &DiskUsage,
+    needed: u64,
+    other_snapshot_bytes: u64,
+) -> Result<(), NoSpace> {
     // Disk usage has not been measured yet.
     if disk.limit == 0 {
         return Ok(());
     }
-    let needed = needed.saturating_add(disk.reserved).saturating_add(others);
+    let needed = needed
+        .saturating_add(disk.reserved)
+        .saturating_add(other_snapshot_bytes);
     let free = disk.limit.saturating_sub(disk.used);
     if free >= needed {
         return Ok(());
@@ -233,7 +240,7 @@ fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), No
     Err(NoSpace {
         needed,
         reserved: disk.reserved,
-        others,
+        other_snapshots: other_snapshot_bytes,
         free,
     })
 }
@@ -254,9 +261,9 @@ fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta
     if queue::control::node_of(message.from) != from {
         return Err(ReceiveError::WrongSender);
     }
-    let made = replica::wire::snapshot::from_raft(message.get_snapshot());
-    let made = made.map_err(|e| refused(StageError::InvalidMetadata(e)))?;
-    Ok((group, message, made))
+    let meta = replica::wire::snapshot::from_raft(message.get_snapshot());
+    let meta = meta.map_err(|e| refused(StageError::InvalidMetadata(e)))?;
+    Ok((group, message, meta))
 }
 
 #[cfg(test)]
@@ -265,8 +272,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Ignoring the reserve would let a snapshot be staged but fail to install for lack of a
-    /// segment, making the node reopen and retry forever.
+    /// The space check must count the disk space that is reserved for freeing space. Otherwise a
+    /// snapshot could be received but fail to install for lack of a log segment, and the node would
+    /// reopen and retry forever.
     #[test]
     fn space_check_counts_reserve_and_other_snapshots() {
         let disk = DiskUsage {

@@ -12,8 +12,8 @@ use queue::control::node_of;
 use raft::eraftpb::Message;
 use replica::collect::read_verified_body;
 use replica::node::SnapshotInput;
-use replica::snapshot::{CHUNK_BYTES, Encoder};
-use replica::state::{Export, StoreError};
+use replica::snapshot::{CHUNK_BYTES, SnapshotEncoder};
+use replica::state::{SnapshotExport, StoreError};
 use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,10 +23,11 @@ use super::{SendGuard, Snapshots};
 use crate::peer::PeerError;
 use crate::runtime::{FetchError, Helper};
 
-/// Bandwidth limit per snapshot. Mail has priority on disk and network.
-const BYTES_PER_SECOND: u64 = 200_000_000;
+/// Bandwidth limit for sending one snapshot, so that mail keeps priority on disk and network.
+const MAX_SEND_BYTES_PER_SECOND: u64 = 200_000_000;
 
-/// Timeout for a connection that makes no progress, and for the response.
+/// How long a snapshot transfer may make no progress, and how long to wait for the receiver's final
+/// response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Assumed minimum rate, in bytes per second, at which the receiver verifies body digests. Extends
@@ -36,11 +37,11 @@ const VERIFY_BYTES_PER_SECOND: u64 = 32_000_000;
 /// Interval between progress checks.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Connect timeout.
+/// Timeout for connecting to the node that receives the snapshot.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Chunks ahead of the HTTP/2 window.
-const CHUNKS_AHEAD: usize = 2;
+/// Maximum number of snapshot chunks buffered while HTTP/2 flow control blocks sending.
+const CHUNK_BUFFER_SIZE: usize = 2;
 
 /// Why a snapshot did not arrive.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +56,7 @@ enum SendError {
     Peer(#[from] PeerError),
     #[error("nothing moved for {0:.0?}")]
     Stalled(Duration),
-    /// Holds the receiver's reason.
+    /// The receiving node rejected the snapshot for the given reason.
     #[error("{0}")]
     Refused(String),
     #[error(transparent)]
@@ -67,33 +68,39 @@ enum SendError {
 }
 
 /// Sends one snapshot and reports the outcome to Raft.
-pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message) {
+pub(super) async fn send(snapshots: Snapshots, mut guard: SendGuard, message: Message) {
     let started = Instant::now();
-    let (group, node, id) = (report.group, node_of(report.to), report.id);
+    let (group, node, id) = (guard.group, node_of(guard.to), guard.id);
     let taken = {
-        let mut outgoing = hub.outgoing();
+        let mut outgoing = snapshots.outgoing();
         let taken = outgoing.get_mut(&id);
-        taken.and_then(|it| Some((it.export.take()?, it.sent.clone(), it.dropped.clone())))
+        taken.and_then(|it| {
+            Some((
+                it.export.take()?,
+                it.sent_bytes.clone(),
+                it.cancellation.clone(),
+            ))
+        })
     };
     let Some((export, sent, dropped)) = taken else {
         return;
     };
     let index = export.applied.0;
-    let sending = stream(&hub, group, id, node, message, export, &sent);
+    let sending = stream_snapshot(&snapshots, group, id, node, message, export, &sent);
     let outcome = tokio::select! {
         outcome = sending => outcome,
         () = dropped.cancelled() => Err(SendError::Cancelled),
     };
-    let octets = sent.load(Ordering::Relaxed);
+    let byte_count = sent.load(Ordering::Relaxed);
     match outcome {
         Ok(()) => {
-            report.staged = true;
+            guard.staged = true;
             let took = started.elapsed();
             tracing::info!(
                 group,
                 node,
                 index,
-                octets,
+                octets = byte_count,
                 ?took,
                 "a replica has its snapshot"
             );
@@ -103,7 +110,7 @@ pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message
                 group,
                 node,
                 index,
-                octets,
+                octets = byte_count,
                 error = error.to_string(),
                 "a snapshot did not arrive; it is tried again"
             );
@@ -111,16 +118,16 @@ pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message
     }
 }
 
-async fn stream(
-    hub: &Snapshots,
+async fn stream_snapshot(
+    snapshots: &Snapshots,
     group: u32,
     id: u64,
     node: u64,
     message: Message,
-    export: Export,
+    export: SnapshotExport,
     sent: &Arc<AtomicU64>,
 ) -> Result<(), SendError> {
-    let route = hub.0.peers.route(node);
+    let route = snapshots.0.peers.route(node);
     let route = route.ok_or(SendError::UnknownNode(node))?;
     let mut frame = route.frame();
     frame.messages = replica::wire::raft::to_wire(group, message)
@@ -130,19 +137,19 @@ async fn stream(
     let channel = connecting.map_err(|_| SendError::ConnectTimeout)??;
     let mut client =
         PeerClient::new(channel).max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
-    let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
+    let (to, chunks) = mpsc::channel(CHUNK_BUFFER_SIZE);
     let begin = What::Begin(frame);
     let _ = to.send(v1::SnapshotChunk { what: Some(begin) }).await;
-    let producer = Producer {
+    let producer = SnapshotProducer {
         to,
         group,
-        hub: hub.clone(),
-        reader: hub.0.reader.clone(),
-        helper: hub.helper(),
+        snapshots: snapshots.clone(),
+        reader: snapshots.0.reader.clone(),
+        helper: snapshots.helper(),
         sent: sent.clone(),
         started: Instant::now(),
         bytes_sent: 0,
-        encoder: Encoder::default(),
+        encoder: SnapshotEncoder::default(),
         chunks_sent: Arc::default(),
     };
     let moved = producer.chunks_sent.clone();
@@ -202,29 +209,29 @@ impl From<StoreError> for ProducerError {
 }
 
 /// Reads and encodes a snapshot on a blocking thread.
-struct Producer {
+struct SnapshotProducer {
     to: mpsc::Sender<v1::SnapshotChunk>,
     group: u32,
-    hub: Snapshots,
+    snapshots: Snapshots,
     reader: LogReader,
     helper: Helper,
     sent: Arc<AtomicU64>,
     /// Start time, for throttling.
     started: Instant,
     bytes_sent: u64,
-    encoder: Encoder,
+    encoder: SnapshotEncoder,
     /// Number of chunks sent so far.
     chunks_sent: Arc<AtomicU64>,
 }
 
-impl Producer {
-    fn run(mut self, id: u64, export: &Export) -> Result<(), ProducerError> {
+impl SnapshotProducer {
+    fn run(mut self, id: u64, export: &SnapshotExport) -> Result<(), ProducerError> {
         export.rows(|table, key, value| {
             self.encoder.row(table, key, value);
             self.send_if_chunk_full()
         })?;
         export.bodies(|body| {
-            let data = self.data(body.index, body.location)?;
+            let data = self.read_body(body.index, body.location)?;
             self.encoder
                 .body(body.index, body.extents, body.bytes, &data);
             self.sent.fetch_add(body.bytes, Ordering::Relaxed);
@@ -235,16 +242,17 @@ impl Producer {
         self.send(last)
     }
 
-    /// Reads a body. An unreadable body is fetched from another replica and repaired; otherwise
-    /// this node could never seed a replica. Pinned segments are not recycled, so a missing one
-    /// also counts as damage.
-    fn data(&self, index: u64, location: Location) -> Result<Bytes, ProducerError> {
+    /// Reads a message body for the snapshot. An unreadable body is fetched from another replica
+    /// and repaired, because this node could otherwise never send a complete snapshot. The
+    /// snapshot's log segments are pinned against recycling, so a missing segment also counts as
+    /// damage.
+    fn read_body(&self, index: u64, location: Location) -> Result<Bytes, ProducerError> {
         let read = read_verified_body(&self.reader, location, self.group, index);
         let error = match read {
             Ok(body) => return Ok(body.data),
             Err(error) => error,
         };
-        let mender = &self.hub.0.mender;
+        let mender = &self.snapshots.0.body_repairer;
         let instead = mender.fetch_body_blocking(self.group, index, location, &error);
         instead.map_err(|error| {
             let error = SendError::Body { index, error };
@@ -266,16 +274,18 @@ impl Producer {
         if self.helper.should_stop() {
             return Err(ProducerError::Local(SendError::ShuttingDown));
         }
-        let octets = records.len() as u64;
+        let byte_count = records.len() as u64;
         let what = Some(What::Records(records));
         let sent = self.to.blocking_send(v1::SnapshotChunk { what });
         sent.map_err(|_| ProducerError::ReceiverClosed)?;
         self.chunks_sent.fetch_add(1, Ordering::Relaxed);
-        metrics::counter!("postroad_snapshot_bytes_total", "direction" => "sent").increment(octets);
-        self.hub
-            .notify_raft(self.group, SnapshotInput::Progress { octets });
-        self.bytes_sent += octets;
-        let due = Duration::from_secs_f64(self.bytes_sent as f64 / BYTES_PER_SECOND as f64);
+        metrics::counter!("postroad_snapshot_bytes_total", "direction" => "sent")
+            .increment(byte_count);
+        self.snapshots
+            .notify_raft(self.group, SnapshotInput::Progress { bytes: byte_count });
+        self.bytes_sent += byte_count;
+        let due =
+            Duration::from_secs_f64(self.bytes_sent as f64 / MAX_SEND_BYTES_PER_SECOND as f64);
         std::thread::sleep(due.saturating_sub(self.started.elapsed()));
         Ok(())
     }

@@ -13,9 +13,9 @@ const ACCEPTED_WITHIN_MS: u64 = 60 * 60 * 1000;
 
 pub(super) struct EventBatch {
     shard: u32,
-    leads: bool,
-    /// Whether the history is enabled. Read once, so that a batch is recorded completely or not at
-    /// all.
+    is_leader: bool,
+    /// Whether message history recording is enabled. Read once, so that a batch is recorded
+    /// completely or not at all.
     history_enabled: bool,
     events: Vec<Event>,
 }
@@ -24,24 +24,25 @@ impl EventBatch {
     pub(super) fn new(history: &History, group: u32, leads: bool) -> Self {
         Self {
             shard: group - 1,
-            leads,
-            history_enabled: history.is_on(),
+            is_leader: leads,
+            history_enabled: history.is_enabled(),
             events: Vec::new(),
         }
     }
 
-    /// Applies an entry, and derives its events if the history or the suppression rule needs them.
+    /// Applies a log entry. Also collects the entry's events if they are needed for the message
+    /// history or for suppressing unknown recipients.
     pub(super) fn apply(
         &mut self,
         rows: &mut GroupState,
         index: u64,
-        facts: &LogEntry,
+        entry: &LogEntry,
         offset: ClockOffset,
     ) -> Vec<Effect> {
-        if self.history_enabled || (self.leads && has_unknown_recipient(&facts.command)) {
+        if self.history_enabled || (self.is_leader && has_unknown_recipient(&entry.command)) {
             let first = self.events.len();
             let effects =
-                queue::apply_with_events(rows, self.shard, index, facts, &mut self.events);
+                queue::apply_with_events(rows, self.shard, index, entry, &mut self.events);
             if offset.0 != 0 {
                 for event in &mut self.events[first..] {
                     convert_to_wall_time(event, offset);
@@ -49,18 +50,18 @@ impl EventBatch {
             }
             effects
         } else {
-            queue::apply(rows, index, facts)
+            queue::apply(rows, index, entry)
         }
     }
 
     pub(super) fn finish(self, history: &History, applied: RangeInclusive<u64>) {
-        if self.leads {
+        if self.is_leader {
             history.forward_bounces(&self.events);
         }
         if self.history_enabled {
             history.record(self.shard, applied, self.events);
         } else {
-            history.omit(self.shard, *applied.end());
+            history.record_skipped_while_disabled(self.shard, *applied.end());
         }
     }
 }
@@ -71,7 +72,7 @@ fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
     match &mut event.detail {
         // The acceptance time comes from a delivery node and is already wall time.
         Detail::Feedback(_) => return,
-        Detail::Attempt(attempt) => attempt.retry_ms = wall(attempt.retry_ms),
+        Detail::Attempt(attempt) => attempt.retry_at_ms = wall(attempt.retry_at_ms),
         _ => {}
     }
     // The clock offset may have changed since acceptance. The message ID's timestamp is wall time.
@@ -105,7 +106,7 @@ mod tests {
                 time_ms: T + 100,
                 accepted_ms: T + 5,
                 detail: Detail::Attempt(events::Attempt {
-                    retry_ms: T + 900,
+                    retry_at_ms: T + 900,
                     ..Default::default()
                 }),
                 ..Event::default()
@@ -115,7 +116,7 @@ mod tests {
                 (event.time_ms, event.accepted_ms),
                 (T + GAP + 100, accepted_ms)
             );
-            assert!(matches!(event.detail, Detail::Attempt(it) if it.retry_ms == T + GAP + 900));
+            assert!(matches!(event.detail, Detail::Attempt(it) if it.retry_at_ms == T + GAP + 900));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The state thread: applies committed entries, decides for the shards that this node leads,
-//! flushes the state.
+//! The state thread: applies committed log entries, runs the leader logic of the shards that this
+//! node leads, and flushes the state to disk.
 //!
-//! Deciding and applying share a thread on purpose: a decision reads applied rows, and so needs no
-//! lock and sees no half of an entry. Raft and the disk have threads of their own and never wait
-//! for this one.
+//! Leader logic and applying share a thread on purpose. The leader reads the applied state, so it
+//! needs no lock and never sees a partly applied entry. Raft and the log writer have their own
+//! threads and never wait for the state thread.
 
 mod history;
 mod replies;
@@ -18,16 +18,19 @@ use bytes::Bytes;
 use leader::placement::{HostedReplica, ReplicaChange, replica_change};
 use leader::{
     BodyCache, Environment, GroupOrder, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    PendingHeaderRead, Policy, ReportSettings, RouteAction, StreamId, Streams, Ticket,
+    LeaseStreams, PendingHeaderRead, Policy, ReportSettings, RouteAction, StreamId, Ticket,
 };
 use proto::v1;
 use proto::v1::lease_request::What as LeaseRequest;
 use queue::control::{Placement, group_of, log_group, node_of, peer_of, shard_group};
 use queue::{Effect, Rows};
 use replica::collect::{CollectEvent, MoveBatch};
-use replica::node::{Committed, Group, GroupConfig, Membership, Plan, SnapshotInput, SnapshotMeta};
+use replica::node::{
+    CommittedEntry, Group, GroupConfig, Membership, MembershipPlan, SnapshotInput, SnapshotMeta,
+};
 use replica::state::{
-    Cleaner, CompletedFlush, CompletedImport, GroupState, SegmentLiveData, Store, StoreError,
+    CompletedFlush, CompletedImport, GroupState, MetadataStore, SegmentLiveData, StaleRowCleaner,
+    StoreError,
 };
 use replica::storage::{CacheBudget, GroupLog};
 use tokio::sync::{broadcast, watch};
@@ -39,7 +42,7 @@ use replies::Reply;
 
 use super::control::{Control, ControlSettings, not_leader, redirect_put};
 use super::recover::{RecoveredState, initial_membership};
-use super::{Health, questions, snapshots};
+use super::{Health, queries, snapshots};
 use crate::config::{Config, Error};
 use crate::directory::Directory;
 use crate::event::{
@@ -47,7 +50,8 @@ use crate::event::{
     RecordClock, RecordsCall, RecordsChanged, SettleCall, ShardRequest, SnapshotWork, StateEvent,
 };
 
-/// Maximum events handled before leaders run. Requests in one batch share log entries.
+/// Maximum number of events that the state thread handles before it runs the shard leaders.
+/// Requests in one batch share log entries.
 const MAX_EVENTS_PER_BATCH: usize = 4096;
 
 /// Flush interval. The state is also flushed on reaching [`FLUSH_BYTES`]. This bounds replay after
@@ -57,33 +61,35 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Estimated unflushed bytes that trigger a flush. See [`FLUSH_INTERVAL`].
 const FLUSH_BYTES: usize = 64 << 20;
 
-/// Size of the cache of recent bodies, used for lease handouts and DSNs. Shares its buffers with
-/// the Raft entry cache while that still holds them.
+/// Size in bytes of the cache of recent message bodies, used to send leased messages to delivery
+/// nodes and to build DSNs. The cache shares buffers with the Raft entry cache while both hold a
+/// body.
 const BODY_CACHE_BYTES: usize = 48 << 20;
 
 /// How often cluster time is published to clients.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The longest sleep without events.
+/// Maximum time that the state thread sleeps when no events arrive.
 const MAX_IDLE_SLEEP: Duration = Duration::from_millis(500);
 
 /// How long leaders wait for config at startup. A missing or unreachable config source must not
 /// stop mail. Clients retry for longer than this.
 const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Entries that a watcher may fall behind before its watch ends. It bounds the memory that a
-/// stalled one holds.
+/// Maximum number of log entries that a record watcher may fall behind before its watch is ended.
+/// Bounds the memory held by a stalled watcher.
 const WATCH_LAG_MAX: usize = 256;
 
-/// One shard on this node.
+/// The state thread's data for one queue shard that has a replica on this node.
 pub struct Shard {
     pub rows: GroupState,
     pub leader: Option<Leader>,
     pub record_feed: RecordFeed,
-    /// Tickets whose entries are committed and not yet applied, by index.
+    /// Tickets (proposal IDs) of log entries that are committed but not yet applied, by entry
+    /// index.
     pub tickets: BTreeMap<u64, Ticket>,
     /// Membership changes waiting for their entry to be applied, by index.
-    pub conf: BTreeMap<u64, Membership>,
+    pub pending_memberships: BTreeMap<u64, Membership>,
 }
 
 impl Shard {
@@ -94,51 +100,51 @@ impl Shard {
             leader: None,
             record_feed: RecordFeed::default(),
             tickets: BTreeMap::new(),
-            conf: BTreeMap::new(),
+            pending_memberships: BTreeMap::new(),
         }
     }
 }
 
 /// All data owned by the state thread.
 pub struct StateThread {
-    pub store: Store,
+    pub store: MetadataStore,
     pub history: Arc<crate::history_service::History>,
     pub shards: BTreeMap<u32, Shard>,
-    /// Present while this node has a replica of the control group.
+    /// The control group's state. `None` unless this node has a replica of the control group.
     pub control: Option<Control>,
     pub control_settings: ControlSettings,
     /// Control group membership changes waiting for their entry to be applied.
-    pub control_conf: BTreeMap<u64, Membership>,
+    pub pending_control_memberships: BTreeMap<u64, Membership>,
     /// The placement version at which each replica was created, by log group ID.
     pub placement_versions: BTreeMap<u32, u64>,
-    /// See [`replica::node::Limits::silent_ticks`].
+    /// Number of Raft ticks after which an unresponsive follower counts as silent. See
+    /// [`local_replica_id::node::Limits::silent_ticks`].
     pub silent_ticks: u64,
     /// Groups whose replica is being removed.
-    pub leaving: BTreeSet<u32>,
+    pub groups_being_removed: BTreeSet<u32>,
     /// Log group IDs of removed replicas, which must never be recreated.
     pub removed_replicas: BTreeSet<u32>,
     /// Removed replicas whose rows have yet to be deleted.
-    pub to_sweep: BTreeSet<u32>,
-    pub sweeping: bool,
-    /// Whether rows replaced by snapshots are being deleted. `to_clean` is set if another pass is
-    /// needed.
+    pub replicas_to_delete: BTreeSet<u32>,
+    pub deleting_replica_rows: bool,
+    /// Whether state rows that were replaced by snapshots are being deleted in the background.
     pub cleaning: bool,
-    pub to_clean: bool,
-    pub budget: Arc<CacheBudget>,
+    pub cleanup_requested: bool,
+    pub cache_budget: Arc<CacheBudget>,
     pub shard_count: u32,
-    pub streams: Streams,
+    pub streams: LeaseStreams,
     pub replies: replies::Replies,
     pub bodies: BodyCache,
     pub inbox: Receiver<StateEvent>,
     pub mailboxes: Mailboxes,
     pub log: Sender<LogEvent>,
     pub reader: LogReader,
-    pub headers: Sender<super::questions::HeaderRead>,
+    pub headers: Sender<super::queries::HeaderRead>,
     pub directory: Directory,
     pub health: super::Health,
     pub policy: Policy,
     /// Updates to the retry policy.
-    pub retry: watch::Receiver<queue::retry::Policy>,
+    pub retry: watch::Receiver<queue::retry::RetryPolicy>,
     /// Updates to the DSN settings.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
     /// Set while leaders wait for the initial config. `None` once it has arrived or timed out.
@@ -156,11 +162,11 @@ pub struct StateThread {
     pub removed_during_install: BTreeMap<u32, u64>,
     pub flushing: bool,
     /// Body relocations by the collector that are not yet durable.
-    pub moved: PendingRelocations,
+    pub pending_relocations: PendingRelocations,
     pub next_flush: Instant,
     pub next_publish: Instant,
-    /// Segment pins of bodies repaired since the last freeze. `flushing_repair_pins` has the
-    /// earlier ones.
+    /// IDs of the pins that keep log segments from being recycled, for bodies repaired since the
+    /// last flush started. Pins from before that are in `flushing_repair_pins`.
     pub repair_pins: Vec<u64>,
     pub flushing_repair_pins: Vec<u64>,
 }
@@ -181,7 +187,7 @@ impl StateThread {
         to: Mailboxes,
         log: Sender<LogEvent>,
         reader: LogReader,
-        headers: Sender<super::questions::HeaderRead>,
+        headers: Sender<super::queries::HeaderRead>,
         collect: Sender<replica::collect::CollectEvent>,
         directory: Directory,
         health: super::Health,
@@ -203,7 +209,7 @@ impl StateThread {
             check_version(*group, rows, config.state_machine)?;
             // After a restart, clients must see that suppressions are supported even before the
             // control group has a leader.
-            directory.set_allowed_version(queue::Rows::shard(rows).version_in_force());
+            directory.set_allowed_version(queue::Rows::shard(rows).active_version());
         }
         let now = Instant::now();
         Ok(StateThread {
@@ -220,18 +226,18 @@ impl StateThread {
                 .collect(),
             control,
             control_settings,
-            control_conf: BTreeMap::new(),
+            pending_control_memberships: BTreeMap::new(),
             placement_versions: state.placement_versions,
             silent_ticks: config.retention.silent_ticks(),
-            leaving: BTreeSet::new(),
-            to_sweep: state.removed_replicas.clone(),
+            groups_being_removed: BTreeSet::new(),
+            replicas_to_delete: state.removed_replicas.clone(),
             removed_replicas: state.removed_replicas,
-            sweeping: false,
+            deleting_replica_rows: false,
             cleaning: false,
-            to_clean: false,
-            budget: state.budget,
+            cleanup_requested: false,
+            cache_budget: state.budget,
             shard_count: config.shards,
-            streams: Streams::default(),
+            streams: LeaseStreams::default(),
             replies: replies::Replies::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
             inbox: mail,
@@ -253,7 +259,7 @@ impl StateThread {
             supported_version: config.state_machine,
             tickets,
             flushing: false,
-            moved: PendingRelocations::new(collect),
+            pending_relocations: PendingRelocations::new(collect),
             next_flush: now + FLUSH_INTERVAL,
             next_publish: now,
             repair_pins: Vec::new(),
@@ -261,7 +267,7 @@ impl StateThread {
         })
     }
 
-    /// Runs until told to stop.
+    /// Runs the state thread's event loop until a stop event arrives or the metadata store fails.
     pub fn run(mut self) {
         self.start_cleanup();
         loop {
@@ -284,9 +290,9 @@ impl StateThread {
             self.apply_config_changes();
             self.run_leaders();
             // Submit all leaders' proposals together so that they share one write.
-            self.mailboxes.raft.work();
+            self.mailboxes.raft.process_pending();
             self.flush_if_due();
-            self.sweep_if_due();
+            self.delete_removed_replicas_if_due();
             if let Some(error) = self.shards.values().find_map(|s| s.rows.error()) {
                 self.health
                     .stop_permanently(&format!("the metadata store failed: {error}"));
@@ -346,16 +352,16 @@ impl StateThread {
                 members,
             } => {
                 if let Some(shard) = self.shards.get_mut(&group) {
-                    shard.conf.insert(index, members);
+                    shard.pending_memberships.insert(index, members);
                 } else if group == queue::control::CONTROL_GROUP {
-                    self.control_conf.insert(index, members);
+                    self.pending_control_memberships.insert(index, members);
                 }
             }
             StateEvent::Appends(calls) => self.handle_appends(calls),
             StateEvent::Settles(calls) => self.handle_settles(calls),
-            StateEvent::Lease(stream, call) => self.lease(stream, call),
-            StateEvent::Ask(question) => self.handle_query(question),
-            StateEvent::Records(group, call) => self.records_call(group, call),
+            StateEvent::Lease(stream, call) => self.handle_lease_call(stream, call),
+            StateEvent::ShardRequest(question) => self.handle_query(question),
+            StateEvent::Records(group, call) => self.handle_records_call(group, call),
             StateEvent::HeaderRead(pending, header) => self.header_read(pending, &header),
             StateEvent::Unreadable(what) => {
                 let (group, id) = (shard_group(what.shard), what.id);
@@ -371,10 +377,10 @@ impl StateThread {
                     control.on_node_report(node, report, Instant::now());
                 }
             }
-            StateEvent::Members(call) => self.members_call(call),
-            StateEvent::Put(call) => self.put_call(call),
-            StateEvent::Swept(result) => self.swept(result),
-            StateEvent::Cleaned(result) => self.cleanup_finished(result),
+            StateEvent::Members(call) => self.handle_members_call(call),
+            StateEvent::Put(call) => self.handle_put_call(call),
+            StateEvent::ReplicaRowsDeleted(result) => self.on_replica_rows_deleted(result),
+            StateEvent::SnapshotRowsDeleted(result) => self.cleanup_finished(result),
             StateEvent::Moved { moves, hurry } => self.relocate(moves, hurry),
             StateEvent::LocateBody {
                 group,
@@ -392,13 +398,14 @@ impl StateThread {
                 to,
                 pin,
             } => {
-                // A no-op if the body was settled or collected meanwhile. The pin is released with
-                // the next flush either way.
-                self.move_row(replica, index, from, to);
+                // Does nothing if the message was settled or its body was moved by garbage
+                // collection in the meantime. The log segment is unpinned after the next flush
+                // either way.
+                self.update_body_location(replica, index, from, to);
                 self.repair_pins.push(pin);
             }
-            StateEvent::Snapshot { group, work } => self.snapshot(group, work),
-            StateEvent::Flushed(result) => return self.flushed(result),
+            StateEvent::Snapshot { group, work } => self.handle_snapshot_work(group, work),
+            StateEvent::Flushed(result) => return self.on_flush_finished(result),
             StateEvent::Stop => return false,
         }
         true
@@ -412,13 +419,13 @@ impl StateThread {
         &mut self,
         group: u32,
         tickets: Vec<(u64, Ticket)>,
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
     ) {
         let Some(last) = entries.last().map(|e| e.index) else {
             if let Some(shard) = self.shards.get_mut(&group) {
                 shard.tickets.extend(tickets);
             } else if let Some(control) = &mut self.control {
-                control.tickets(tickets);
+                control.record_committed_tickets(tickets);
             }
             return;
         };
@@ -426,7 +433,7 @@ impl StateThread {
             let Some(mut control) = self.control.take() else {
                 return;
             };
-            control.tickets(tickets);
+            control.record_committed_tickets(tickets);
             for entry in entries {
                 let context = self.read_command(group, &entry);
                 if self.health.stopped().is_some() {
@@ -436,7 +443,7 @@ impl StateThread {
                 if self.health.stopped().is_some() {
                     self.mailboxes.raft.send(RaftEvent::Stop);
                 }
-                if let Some(members) = self.control_conf.remove(&entry.index) {
+                if let Some(members) = self.pending_control_memberships.remove(&entry.index) {
                     control.members_changed(replica::wire::members::to_bytes(&members));
                 }
             }
@@ -455,8 +462,8 @@ impl StateThread {
             for entry in entries {
                 self.apply(group, &mut shard, &entry, now, &mut events, &mut out);
             }
-            // Events that were derived from unreadable rows may be wrong; the entries are applied
-            // again after the restart.
+            // Record the events only if all state reads succeeded, because they may be wrong
+            // otherwise. The entries are applied again after the restart.
             if shard.rows.error().is_none() {
                 events.finish(&self.history, first..=shard.rows.applied().0);
             }
@@ -471,7 +478,7 @@ impl StateThread {
         &mut self,
         group: u32,
         shard: &mut Shard,
-        entry: &Committed,
+        entry: &CommittedEntry,
         now: Instant,
         events: &mut EventBatch,
         out: &mut LeaderOutput,
@@ -508,12 +515,12 @@ impl StateThread {
         }
         track_body_locations(&mut shard.rows, entry.index, entry.location, &effects);
         shard.rows.set_applied(entry.index, entry.term);
-        if let Some(members) = shard.conf.remove(&entry.index) {
+        if let Some(members) = shard.pending_memberships.remove(&entry.index) {
             shard
                 .rows
                 .set_conf_state(replica::wire::members::to_bytes(&members));
         }
-        let digested = self.digest(group, shard, entry.index, &effects);
+        let digested = self.check_state_digest(group, shard, entry.index, &effects);
         shard.record_feed.publish(entry.index, &effects);
         let ticket = shard.tickets.remove(&entry.index);
         let Some(leader) = &mut shard.leader else {
@@ -528,15 +535,16 @@ impl StateThread {
         };
         leader.applied((entry.index, entry.term), ticket, &effects, &mut cx);
         if let Some(next) = digested {
-            leader.digested(&next, now);
+            leader.on_digest_computed(&next, now);
         }
         // Respond as each entry is applied, not at the end of the batch.
         self.replies.deliver(out);
     }
 
-    /// Computes, publishes and compares a row digest if the entry requests one. Returns the start
-    /// key of the next digest.
-    fn digest(
+    /// If the applied entry requests it, computes a digest over a range of state rows and compares
+    /// it with other replicas' digests to detect divergence. Returns the key at which the next
+    /// digest starts.
+    fn check_state_digest(
         &mut self,
         group: u32,
         shard: &mut Shard,
@@ -552,7 +560,7 @@ impl StateThread {
         metrics::histogram!("postroad_digest_seconds").record(start.elapsed());
         // A row that could not be read stops this replica in any case.
         if shard.rows.error().is_none() {
-            let own = self.directory.own();
+            let own = self.directory.own_node_id();
             let judgement = self
                 .directory
                 .record_digest(group, index, own, found.digest.0);
@@ -565,7 +573,7 @@ impl StateThread {
 
     /// Returns an entry's encoded command, reading it from the log if it is not cached (after a
     /// restart).
-    fn read_command(&self, group: u32, entry: &Committed) -> Bytes {
+    fn read_command(&self, group: u32, entry: &CommittedEntry) -> Bytes {
         if let Some(context) = &entry.context {
             return context.clone();
         }
@@ -646,14 +654,14 @@ impl StateThread {
         }
     }
 
-    fn lease(&mut self, id: StreamId, call: LeaseCall) {
+    fn handle_lease_call(&mut self, id: StreamId, call: LeaseCall) {
         let request = match call {
             LeaseCall::Connected { hello, to } => {
-                self.replies.connected(id, to);
+                self.replies.add_stream(id, to);
                 return self.streams.connected(id, &hello);
             }
             LeaseCall::Disconnected => {
-                self.replies.disconnected(id);
+                self.replies.remove_stream(id);
                 for (shard, session) in self.streams.disconnected(id) {
                     self.with_leader(shard_group(shard), |leader, _| leader.detached(session));
                 }
@@ -665,10 +673,10 @@ impl StateThread {
         match self.streams.route(id, what) {
             RouteAction::Done => {}
             RouteAction::Request(shard, what) => self.handle_shard_lease_request(id, shard, what),
-            RouteAction::Hint(sessions, hint) => {
+            RouteAction::FlowControlHint(sessions, hint) => {
                 for (shard, session) in sessions {
                     self.with_leader(shard_group(shard), |leader, cx| {
-                        leader.hint(session, &hint, cx.now)
+                        leader.apply_hint(session, &hint, cx.now)
                     });
                 }
             }
@@ -688,24 +696,24 @@ impl StateThread {
         self.with_leader(group, |leader, cx| leader.lease_request(id, what, cx));
     }
 
-    fn handle_query(&mut self, question: ShardRequest) {
-        let group = shard_group(question.shard());
+    fn handle_query(&mut self, query: ShardRequest) {
+        let group = shard_group(query.shard());
         let address = self.directory.leader_address(group);
         let shard = self.shards.get_mut(&group);
         let led =
             shard.and_then(|s| Some((s.leader.as_mut().filter(|l| l.is_ready())?, &mut s.rows)));
         let Some((leader, rows)) = led else {
-            return question.not_leader(address);
+            return query.not_leader(address);
         };
         let time = queue::Timestamp(leader.wall_ms(Instant::now()));
-        let live = questions::LeaderView {
+        let live = queries::LeaderView {
             leader,
             streams: &self.streams,
             time,
         };
-        match question {
-            ShardRequest::OfTenant(tenant, asked) => {
-                if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, &live) {
+        match query {
+            ShardRequest::TenantScoped(tenant, asked) => {
+                if let Some(act) = queries::tenant::answer(&tenant, *asked, rows, &live) {
                     self.handle_query(act);
                 }
             }
@@ -713,12 +721,12 @@ impl StateThread {
                 let id = self.replies.add(Reply::Act(reply));
                 self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
             }
-            other => questions::answer(other, rows, &live),
+            other => queries::answer(other, rows, &live),
         }
     }
 
-    /// Resumes a decision after its message header was read. If leadership was lost, the request's
-    /// outcome is unknown.
+    /// Resumes a leader operation that was waiting for a message header to be read from disk. If
+    /// leadership was lost, the request's outcome is unknown.
     fn header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
         let group = pending.group(self.shard_count);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
@@ -728,7 +736,7 @@ impl StateThread {
             return;
         }
         self.with_leader(group, |leader, cx| {
-            leader.header_read(pending, header, cx);
+            leader.on_header_read(pending, header, cx);
         });
     }
 
@@ -884,9 +892,9 @@ impl StateThread {
     fn dispatch_output(&mut self, group: u32, mut out: LeaderOutput) {
         self.replies.deliver(&mut out);
         if !out.proposals.is_empty() {
-            let replies = self.replies.at_commit(out.at_commit);
+            let replies = self.replies.take_commit_replies(out.at_commit);
             let proposals = out.proposals;
-            self.mailboxes.raft.put(RaftEvent::Propose {
+            self.mailboxes.raft.enqueue(RaftEvent::Propose {
                 group,
                 proposals,
                 replies,
@@ -910,9 +918,10 @@ impl StateThread {
             return;
         }
         self.next_flush = now + FLUSH_INTERVAL;
-        // Pins are not tracked per group, so keep them all if any group is excluded from the flush.
+        // Segment pins of relocated bodies are not tracked per group, so keep them all while a
+        // snapshot install excludes any group from the flush.
         if self.installing.is_empty() {
-            self.moved.freeze();
+            self.pending_relocations.freeze();
         }
         let Some(flush) = self.freeze() else {
             // Nothing to flush, but a follower may have caught up, allowing further truncation.
@@ -921,13 +930,14 @@ impl StateThread {
         self.flushing = true;
         let state = self.mailboxes.state.clone();
         let history = self.history.clone();
-        // One flush at a time; the thread lives as long as the flush.
+        // Run the flush on a short-lived thread. Only one flush runs at a time.
         let spawned = self.helpers.spawn("flush", move |_| {
             history.sync();
             let _ = state.send(StateEvent::Flushed(flush.run()));
         });
         if let Err(error) = spawned {
-            // The frozen rows were dropped with the closure. Recovery replays them.
+            // The rows taken for this flush were dropped with the closure. Reopen the node, so that
+            // recovery replays them from the log.
             self.health
                 .reopen(&format!("no thread for the flush of the metadata: {error}"));
             self.mailboxes.raft.send(RaftEvent::Stop);
@@ -949,7 +959,8 @@ impl StateThread {
         Some(flush)
     }
 
-    /// Tells the log and Raft threads what can be released after the last durable flush.
+    /// Sends the state of the last durable flush to the log and Raft threads, so that they can
+    /// release log segments and truncate the log.
     fn publish_durable_state(&mut self) {
         // Send live segments before truncation points. The log thread uses both to release a
         // segment, and must not combine this flush's truncation with the previous flush's live set.
@@ -958,7 +969,7 @@ impl StateThread {
             live: live.clone(),
             applied,
         });
-        self.moved.durable(&self.log, live);
+        self.pending_relocations.on_flush_durable(&self.log, live);
         let shards = self
             .shards
             .iter()
@@ -973,13 +984,14 @@ impl StateThread {
         }
     }
 
-    fn flushed(&mut self, result: Result<CompletedFlush, StoreError>) -> bool {
+    fn on_flush_finished(&mut self, result: Result<CompletedFlush, StoreError>) -> bool {
         self.flushing = false;
         match result {
-            Ok(flushed) => {
+            Ok(on_flush_finished) => {
                 let shards = self.shards.values_mut().map(|s| &mut s.rows);
                 let control = self.control.as_mut().map(|control| control.rows());
-                self.store.finish_flush(flushed, shards.chain(control));
+                self.store
+                    .finish_flush(on_flush_finished, shards.chain(control));
                 self.publish_durable_state();
                 if !self.flushing_repair_pins.is_empty() {
                     let pins = std::mem::take(&mut self.flushing_repair_pins);
@@ -1034,11 +1046,11 @@ impl StateThread {
         let has_config = self.config_wait.is_some() && self.report_settings.borrow().is_some();
         self.update_retry_policy();
         self.update_report_settings();
-        let Some(untold) = &mut self.config_wait else {
+        let Some(config_wait) = &mut self.config_wait else {
             return;
         };
         let leads = self.shards.values().any(|shard| shard.leader.is_some());
-        if untold.is_over(has_config, leads, Instant::now()) {
+        if config_wait.is_over(has_config, leads, Instant::now()) {
             self.config_wait = None;
             self.start_waiting_leaders();
         }
@@ -1096,10 +1108,10 @@ impl StateThread {
     }
 }
 
-/// The state thread's part of the Records service. Pages are only prepared here; the service reads
-/// them.
+/// The state thread's part of the Records gRPC service. A scan is only prepared here, and the
+/// service performs the read.
 impl StateThread {
-    fn records_call(&mut self, group: u32, call: RecordsCall) {
+    fn handle_records_call(&mut self, group: u32, call: RecordsCall) {
         let Some(shard) = self.shards.get_mut(&group) else {
             return;
         };
@@ -1113,7 +1125,7 @@ impl StateThread {
         match call {
             RecordsCall::Write(batch, quota, reply) => {
                 if let Some(tenant) = batch.tenant_over_quota(&mut shard.rows, quota) {
-                    let _ = reply.send(list_is_full(&tenant));
+                    let _ = reply.send(suppression_list_full_response(&tenant));
                     return;
                 }
                 let full = self.directory.majority_full(group);
@@ -1125,7 +1137,7 @@ impl StateThread {
             RecordsCall::Get(keys, reply) => {
                 let found = keys.into_iter().filter_map(|key| {
                     let record = shard.rows.records().get(&key)?;
-                    clock.present(key, &record)
+                    clock.to_wire_if_live(key, &record)
                 });
                 let found = found.collect();
                 // An unreadable row must not be reported as absent.
@@ -1152,28 +1164,30 @@ impl StateThread {
     /// Applies the control group leader's placement orders. They are resent periodically, so they
     /// are not stored.
     fn apply_orders(&mut self, orders: Vec<GroupOrder>) {
-        let own = self.directory.own();
+        let own = self.directory.own_node_id();
         let mut plans = Vec::new();
         for order in orders {
-            let hosted = self.replica(order.group).map(|replica| HostedReplica {
-                peer: peer_of(own, replica),
-                created_at_version: self.placement_versions.get(&replica).copied().unwrap_or(0),
-                leaving: self.leaving.contains(&order.group),
-            });
+            let hosted = self
+                .local_replica_id(order.group)
+                .map(|replica| HostedReplica {
+                    peer: peer_of(own, replica),
+                    created_at_version: self.placement_versions.get(&replica).copied().unwrap_or(0),
+                    leaving: self.groups_being_removed.contains(&order.group),
+                });
             match replica_change(own, &order, hosted, &self.removed_replicas) {
-                Some(ReplicaChange::Create(peer)) => self.create(peer, &order),
-                Some(ReplicaChange::Destroy(peer)) => self.destroy(order.group, peer),
+                Some(ReplicaChange::Create(peer)) => self.create_replica(peer, &order),
+                Some(ReplicaChange::Destroy(peer)) => self.start_removal(order.group, peer),
                 None => {}
             }
             if self.local_peer_id(order.group).is_some() {
-                plans.push((order.group, plan(&order.placement)));
+                plans.push((order.group, placement_to_plan(&order.placement)));
             }
         }
-        self.mailboxes.raft.put(RaftEvent::Plans(plans));
+        self.mailboxes.raft.enqueue(RaftEvent::Plans(plans));
     }
 
     /// Returns the log group ID of this node's replica of a group.
-    fn replica(&self, group: u32) -> Option<u32> {
+    fn local_replica_id(&self, group: u32) -> Option<u32> {
         match group {
             queue::control::CONTROL_GROUP => Some(self.control.as_ref()?.replica()),
             _ => Some(self.shards.get(&group)?.rows.group()),
@@ -1182,20 +1196,22 @@ impl StateThread {
 
     /// The peer id of this node's replica of a group.
     fn local_peer_id(&self, group: u32) -> Option<u64> {
-        let replica = self.replica(group)?;
-        Some(peer_of(self.directory.own(), replica))
+        let replica = self.local_replica_id(group)?;
+        Some(peer_of(self.directory.own_node_id(), replica))
     }
 
-    fn create(&mut self, peer: u64, order: &GroupOrder) {
+    fn create_replica(&mut self, peer: u64, order: &GroupOrder) {
         let group = order.group;
         let first = Placement {
-            voters: order.first.iter().copied().collect(),
+            voters: order.initial_voters.iter().copied().collect(),
             ..Placement::default()
         };
         match self.create_empty_replica(group, peer, &first, order.placement.version) {
-            Ok(made) => {
+            Ok(snapshot) => {
                 tracing::info!(group, peer, "this node is given a replica");
-                self.mailboxes.raft.send(RaftEvent::Create(Box::new(made)));
+                self.mailboxes
+                    .raft
+                    .send(RaftEvent::Create(Box::new(snapshot)));
             }
             Err(Error::Store(error)) => {
                 self.store_failed(
@@ -1233,27 +1249,27 @@ impl StateThread {
         config.log_group = replica;
         config.limits.silent_ticks = self.silent_ticks;
         config.carries_mail = replica::wire::log::carries_mail;
-        let log = GroupLog::new(self.budget.clone());
-        let made = Group::new(config, log, HardState::default(), 0)?;
+        let log = GroupLog::new(self.cache_budget.clone());
+        let snapshot = Group::new(config, log, HardState::default(), 0)?;
         if group == queue::control::CONTROL_GROUP {
             let control = Control::new(rows, self.control_settings.clone());
             self.control = Some(control.map_err(|e| Error::Recovered(e.to_string()))?);
         } else {
-            self.history.host(group - 1, 0);
+            self.history.register_replica(group - 1, 0);
             self.shards.insert(group, Shard::new(rows));
         }
-        Ok(made)
+        Ok(snapshot)
     }
 
-    fn destroy(&mut self, group: u32, peer: u64) {
-        if self.leaving.insert(group) {
+    fn start_removal(&mut self, group: u32, peer: u64) {
+        if self.groups_being_removed.insert(group) {
             self.mailboxes.raft.send(RaftEvent::Destroy { group, peer });
         }
     }
 
     /// Cancels the removal of a replica that a leader still depends on.
     fn cancel_removal(&mut self, group: u32) {
-        self.leaving.remove(&group);
+        self.groups_being_removed.remove(&group);
         tracing::debug!(
             group,
             "a replica that should go stays while a leader speaks to it"
@@ -1264,7 +1280,7 @@ impl StateThread {
     /// and must never be recreated.
     fn finish_removal(&mut self, group: u32, peer: u64) {
         if self.local_peer_id(group) != Some(peer) {
-            self.leaving.remove(&group);
+            self.groups_being_removed.remove(&group);
             return;
         }
         match self.installing.remove(&group) {
@@ -1275,7 +1291,7 @@ impl StateThread {
                 self.removed_during_install.insert(group, peer);
                 return;
             }
-            Some(Some(made)) => self.snapshots.discard(group, made.id),
+            Some(Some(snapshot)) => self.snapshots.discard(group, snapshot.id),
             None => {}
         }
         tracing::info!(
@@ -1283,7 +1299,7 @@ impl StateThread {
             peer,
             "this node gave up a replica: it is no member any more"
         );
-        self.leaving.remove(&group);
+        self.groups_being_removed.remove(&group);
         let replica = log_group(group, peer);
         if let Err(error) = self.store.mark_removed(replica) {
             self.store_failed(
@@ -1296,44 +1312,46 @@ impl StateThread {
             self.control = None;
         } else {
             self.end_leader(group);
-            self.history.retire(group - 1);
+            self.history.unregister_replica(group - 1);
             self.shards.remove(&group);
         }
         self.placement_versions.remove(&replica);
         self.removed_replicas.insert(replica);
-        self.to_sweep.insert(replica);
+        self.replicas_to_delete.insert(replica);
         let _ = self.log.send(LogEvent::ReplicaRemoved(replica));
     }
 
     /// Deletes the rows of removed replicas on a helper thread, unless a flush or snapshot install
     /// may still write them.
-    fn sweep_if_due(&mut self) {
+    fn delete_removed_replicas_if_due(&mut self) {
         if self.flushing
-            || self.sweeping
+            || self.deleting_replica_rows
             || !self.installing.is_empty()
             || self.health.stopped().is_some()
         {
             return;
         }
-        let Some(replica) = self.to_sweep.pop_first() else {
+        let Some(replica) = self.replicas_to_delete.pop_first() else {
             return;
         };
-        let sweep = self.store.sweep(replica);
+        let sweep = self.store.delete_replica_rows(replica);
         self.publish_durable_state();
-        self.sweeping = true;
+        self.deleting_replica_rows = true;
         let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("sweep", move |helper| {
-            let _ = state.send(StateEvent::Swept(sweep.run(|| helper.should_stop())));
+            let _ = state.send(StateEvent::ReplicaRowsDeleted(
+                sweep.run(|| helper.should_stop()),
+            ));
         });
         if let Err(error) = spawned {
-            // The next start sweeps them.
+            // The rows are deleted at the next start instead.
             tracing::warn!(%error, "cannot start a thread to delete the rows of a removed replica");
-            self.sweeping = false;
+            self.deleting_replica_rows = false;
         }
     }
 
-    fn swept(&mut self, result: Result<usize, replica::state::StoreError>) {
-        self.sweeping = false;
+    fn on_replica_rows_deleted(&mut self, result: Result<usize, replica::state::StoreError>) {
+        self.deleting_replica_rows = false;
         match result {
             Ok(rows) => tracing::debug!(rows, "deleted the rows of a removed replica"),
             Err(error) => tracing::warn!(
@@ -1343,16 +1361,16 @@ impl StateThread {
         }
     }
 
-    fn members_call(&mut self, call: MembersCall) {
+    fn handle_members_call(&mut self, call: MembersCall) {
         let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
         let Some(control) = &mut self.control else {
             return not_leader(call, &leader);
         };
-        let proposal = control.call(call, &leader, std::time::Instant::now());
+        let proposal = control.handle_members_call(call, &leader, std::time::Instant::now());
         self.propose_control(proposal.into_iter().collect());
     }
 
-    fn put_call(&mut self, call: PutCall) {
+    fn handle_put_call(&mut self, call: PutCall) {
         let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
         let proposal = match &mut self.control {
             Some(control) => control.put(call, leader),
@@ -1375,16 +1393,16 @@ impl StateThread {
     }
 }
 
-/// Updates the locations of bodies copied by the collector. This happens only on the thread that
-/// applies entries, so a settle between copy and update wins: the row is gone and the copy is
-/// garbage.
+/// Updates the stored locations of message bodies that log garbage collection has copied. This runs
+/// only on the thread that applies entries, so it cannot race with a settle: if the message was
+/// settled after the copy, its row is gone and the copy is garbage.
 impl StateThread {
     fn relocate(&mut self, moves: MoveBatch, flush_now: bool) {
         for it in moves.moves {
-            self.move_row(it.replica, it.index, it.from, it.to);
+            self.update_body_location(it.replica, it.index, it.from, it.to);
         }
-        self.moved.waiting.push(moves.pin);
-        self.moved.last = moves.number;
+        self.pending_relocations.unflushed_pins.push(moves.pin);
+        self.pending_relocations.last_batch = moves.number;
         if flush_now {
             self.next_flush = Instant::now();
         }
@@ -1393,9 +1411,9 @@ impl StateThread {
     /// Updates a body's location. Does nothing if the body was settled or moved meanwhile, the
     /// replica was removed, or a snapshot (which has its own copy) is replacing the group's rows.
     /// The pin is released with the next full flush either way.
-    fn move_row(&mut self, replica: u32, index: u64, from: Location, to: Location) {
+    fn update_body_location(&mut self, replica: u32, index: u64, from: Location, to: Location) {
         let group = group_of(replica);
-        if self.installing.contains_key(&group) || self.replica(group) != Some(replica) {
+        if self.installing.contains_key(&group) || self.local_replica_id(group) != Some(replica) {
             return;
         }
         if let Some(shard) = self.shards.get_mut(&group) {
@@ -1408,23 +1426,25 @@ impl StateThread {
 
 /// Snapshot handling on the state thread: exports durable state and switches to installed rows.
 impl StateThread {
-    fn snapshot(&mut self, group: u32, work: SnapshotWork) {
+    fn handle_snapshot_work(&mut self, group: u32, work: SnapshotWork) {
         match work {
             SnapshotWork::Make { to } => {
-                let made = self.make_snapshot(group, to).unwrap_or_else(|error| {
+                let snapshot = self.make_snapshot(group, to).unwrap_or_else(|error| {
                     tracing::error!(group, %error, "no snapshot can be made");
                     None
                 });
-                let input = SnapshotInput::Made { to, made };
+                let input = SnapshotInput::Made { to, snapshot };
                 self.mailboxes
                     .raft
                     .send(RaftEvent::Snapshot { group, input });
             }
-            SnapshotWork::Install(made) => {
-                self.installing.insert(group, Some(made));
+            SnapshotWork::Install(snapshot) => {
+                self.installing.insert(group, Some(snapshot));
                 self.begin_installs();
             }
-            SnapshotWork::Installed(made, outcome) => self.installed(group, &made, *outcome),
+            SnapshotWork::Installed(snapshot, outcome) => {
+                self.on_snapshot_installed(group, &snapshot, *outcome)
+            }
         }
     }
 
@@ -1434,7 +1454,7 @@ impl StateThread {
         if !self.snapshots.can_create() {
             return Ok(None);
         }
-        let Some(replica) = self.replica(group) else {
+        let Some(replica) = self.local_replica_id(group) else {
             return Ok(None);
         };
         let Some(export) = self.store.export(replica)? else {
@@ -1442,18 +1462,18 @@ impl StateThread {
         };
         let members = replica::wire::members::from_bytes(&export.conf_state)
             .map_err(|e| StoreError::Fatal(format!("group {group}: its members: {e}")))?;
-        if !contains(&members, to) {
+        if !is_member(&members, to) {
             return Ok(None);
         }
-        let made = SnapshotMeta {
+        let snapshot = SnapshotMeta {
             id: rand::random(),
             index: export.applied.0,
             term: export.applied.1,
             members,
             body_bytes: export.body_bytes,
         };
-        self.snapshots.register_outgoing(made.id, export);
-        Ok(Some(made))
+        self.snapshots.register_outgoing(snapshot.id, export);
+        Ok(Some(snapshot))
     }
 
     /// Starts pending installs. A running flush would overwrite the new rows, so installs start
@@ -1465,20 +1485,20 @@ impl StateThread {
         let begin: Vec<_> = self
             .installing
             .iter_mut()
-            .filter_map(|(group, made)| Some((*group, made.take()?)))
+            .filter_map(|(group, snapshot)| Some((*group, snapshot.take()?)))
             .collect();
-        for (group, made) in begin {
-            let Some(replica) = self.replica(group) else {
+        for (group, snapshot) in begin {
+            let Some(replica) = self.local_replica_id(group) else {
                 self.installing.remove(&group);
-                self.snapshots.discard(group, made.id);
+                self.snapshots.discard(group, snapshot.id);
                 continue;
             };
             let (hub, importer) = (self.snapshots.clone(), self.store.importer());
             let (log, state) = (self.log.clone(), self.mailboxes.state.clone());
             let spawned = self.helpers.spawn("install", move |helper| {
                 let outcome =
-                    snapshots::install(hub.staging(), helper, replica, &made, &importer, &log);
-                let work = SnapshotWork::Installed(made, Box::new(outcome));
+                    snapshots::install(hub.staging(), helper, replica, &snapshot, &importer, &log);
+                let work = SnapshotWork::Installed(snapshot, Box::new(outcome));
                 let _ = state.send(StateEvent::Snapshot { group, work });
             });
             if let Err(error) = spawned {
@@ -1487,10 +1507,10 @@ impl StateThread {
         }
     }
 
-    fn installed(
+    fn on_snapshot_installed(
         &mut self,
         group: u32,
-        made: &SnapshotMeta,
+        snapshot: &SnapshotMeta,
         outcome: Result<CompletedImport, InstallError>,
     ) {
         self.installing.remove(&group);
@@ -1499,9 +1519,9 @@ impl StateThread {
                 // Register the installed rows so that the removal finds them.
                 self.store.finish_import(switched);
             }
-            self.snapshots.discard(group, made.id);
+            self.snapshots.discard(group, snapshot.id);
             self.finish_removal(group, peer);
-            let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
+            let _ = self.log.send(LogEvent::Unpin(vec![snapshot.id]));
             return;
         }
         let replaced = match outcome {
@@ -1510,37 +1530,39 @@ impl StateThread {
                 self.store.finish_import(switched);
                 self.store.group(replica)
             }
-            Err(InstallError::Ends) => return,
+            Err(InstallError::ShuttingDown) => return,
             Err(InstallError::Store(error)) => Err(error),
             // Raft has the snapshot in memory but the disk has the old state. Reopen to continue
             // from the disk state.
             Err(other) => return self.reopen(&format!("group {group}: {other}")),
         };
         match replaced {
-            Ok(rows) => self.replace(group, rows, made.index),
+            Ok(rows) => self.replace_group_state(group, rows, snapshot.index),
             Err(error) => {
                 self.store_failed(&format!("group {group}: a snapshot"), &error);
                 return;
             }
         }
-        tracing::info!(group, index = made.index, "a snapshot is installed");
+        tracing::info!(group, index = snapshot.index, "a snapshot is installed");
         metrics::counter!("postroad_snapshots_total", "outcome" => "installed").increment(1);
         // Publish live segments before unpinning, so that new segments are never recycled.
         self.publish_durable_state();
-        let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
-        self.snapshots.discard(group, made.id);
-        let input = SnapshotInput::Installed { index: made.index };
+        let _ = self.log.send(LogEvent::Unpin(vec![snapshot.id]));
+        self.snapshots.discard(group, snapshot.id);
+        let input = SnapshotInput::Installed {
+            index: snapshot.index,
+        };
         self.mailboxes
             .raft
             .send(RaftEvent::Snapshot { group, input });
         self.start_cleanup();
     }
 
-    fn replace(&mut self, group: u32, rows: GroupState, index: u64) {
+    fn replace_group_state(&mut self, group: u32, rows: GroupState, index: u64) {
         if group != queue::control::CONTROL_GROUP {
             let known = check_version(group, &rows, self.supported_version);
             self.end_leader(group);
-            self.history.host(group - 1, index);
+            self.history.register_replica(group - 1, index);
             self.shards.insert(group, Shard::new(rows));
             if let Err(error) = known {
                 // The rows are durable, so a binary that supports the version can continue with
@@ -1550,7 +1572,7 @@ impl StateThread {
             }
             return;
         }
-        self.control_conf.retain(|of, _| *of > index);
+        self.pending_control_memberships.retain(|of, _| *of > index);
         let Some(control) = &mut self.control else {
             return;
         };
@@ -1568,15 +1590,15 @@ impl StateThread {
         self.mailboxes.raft.send(RaftEvent::Stop);
     }
 
-    /// Deletes rows replaced by snapshots, on a thread started while no install is running. Only
-    /// one cleaner may run at a time: cleaned slots are reused, and a second cleaner could delete
-    /// their new contents.
+    /// Deletes state rows that were replaced by snapshots, on a thread started while no install is
+    /// running. Only one cleaner may run at a time, because the store reuses the storage slots that
+    /// were cleaned, and a second cleaner could delete their new contents.
     fn start_cleanup(&mut self) {
-        self.to_clean = true;
+        self.cleanup_requested = true;
         if !self.installing.is_empty() || self.cleaning {
             return;
         }
-        let cleaner = match Cleaner::new(&self.store, self.helpers.closing()) {
+        let cleaner = match StaleRowCleaner::new(&self.store, self.helpers.closing()) {
             Ok(cleaner) => cleaner,
             Err(error) => {
                 return tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
@@ -1584,16 +1606,16 @@ impl StateThread {
         };
         let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("clean", move |_| {
-            let _ = state.send(StateEvent::Cleaned(cleaner.run()));
+            let _ = state.send(StateEvent::SnapshotRowsDeleted(cleaner.run()));
         });
-        // Without it the garbage waits for the next start.
-        (self.cleaning, self.to_clean) = (spawned.is_ok(), false);
+        // If the thread could not be spawned, the old rows remain until the next start.
+        (self.cleaning, self.cleanup_requested) = (spawned.is_ok(), false);
     }
 
     fn cleanup_finished(&mut self, result: Result<(), replica::state::StoreError>) {
         self.cleaning = false;
         match result {
-            Ok(()) if self.to_clean => self.start_cleanup(),
+            Ok(()) if self.cleanup_requested => self.start_cleanup(),
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
@@ -1607,7 +1629,7 @@ impl StateThread {
 pub struct ConfigWait {
     /// The deadline, or `None` until the node first leads. After a power failure the other nodes
     /// may start minutes later, and no config can arrive before then.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl ConfigWait {
@@ -1615,13 +1637,13 @@ impl ConfigWait {
     /// became a leader.
     fn is_over(&mut self, has_config: bool, leads: bool, now: Instant) -> bool {
         if leads {
-            self.until.get_or_insert(now + CONFIG_WAIT_TIMEOUT);
+            self.deadline.get_or_insert(now + CONFIG_WAIT_TIMEOUT);
         }
-        has_config || self.until.is_some_and(|until| now >= until)
+        has_config || self.deadline.is_some_and(|until| now >= until)
     }
 }
 
-/// Sends a shard's changed keys to its watchers. Dropping it ends their watches.
+/// Broadcasts a shard's changed record keys to watchers. Dropping the feed ends all watches.
 #[derive(Default)]
 pub struct RecordFeed(Option<broadcast::Sender<RecordsChanged>>);
 
@@ -1647,14 +1669,14 @@ impl RecordFeed {
 /// Body relocations that are not yet durable.
 pub struct PendingRelocations {
     collect: Sender<CollectEvent>,
-    /// Segment pins of relocations since the last freeze.
-    waiting: Vec<u64>,
-    /// Segment pins of relocations in the current flush.
-    flushing: Vec<u64>,
-    /// Sequence number of the latest relocation batch. `frozen` is the latest one included in a
-    /// flush.
-    last: u64,
-    frozen: u64,
+    /// IDs of the log segment pins for bodies relocated since the last flush started.
+    unflushed_pins: Vec<u64>,
+    /// IDs of the log segment pins for relocations that are part of the running flush.
+    flushing_pins: Vec<u64>,
+    /// Sequence number of the latest relocation batch. `last_frozen_batch` is the latest one
+    /// included in a flush.
+    last_batch: u64,
+    last_frozen_batch: u64,
 }
 
 impl PendingRelocations {
@@ -1662,10 +1684,10 @@ impl PendingRelocations {
     pub fn new(collect: Sender<CollectEvent>) -> PendingRelocations {
         PendingRelocations {
             collect,
-            waiting: Vec::new(),
-            flushing: Vec::new(),
-            last: 0,
-            frozen: 0,
+            unflushed_pins: Vec::new(),
+            flushing_pins: Vec::new(),
+            last_batch: 0,
+            last_frozen_batch: 0,
         }
     }
 
@@ -1675,24 +1697,24 @@ impl PendingRelocations {
     /// would count as durable, and if the install failed, a later flush would reference unpinned
     /// copies.
     fn freeze(&mut self) {
-        self.flushing.append(&mut self.waiting);
-        self.frozen = self.last;
+        self.flushing_pins.append(&mut self.unflushed_pins);
+        self.last_frozen_batch = self.last_batch;
     }
 
-    /// Releases the pins after a durable flush. The log thread must already have received the new
-    /// live set.
-    fn durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
-        if !self.flushing.is_empty() {
-            let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing)));
+    /// Unpins the log segments of the relocations that a flush has made durable. The log thread
+    /// must already have received the new set of live segments.
+    fn on_flush_durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
+        if !self.flushing_pins.is_empty() {
+            let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing_pins)));
         }
-        let moves = self.frozen;
+        let moves = self.last_frozen_batch;
         let _ = self.collect.send(CollectEvent::Durable { moves, live });
     }
 }
 
 /// Checks that this binary supports the group's state machine version.
 fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
-    let in_force = queue::Rows::shard(rows).version_in_force();
+    let in_force = queue::Rows::shard(rows).active_version();
     match in_force <= supported_version {
         true => Ok(()),
         false => Err(Error::Recovered(format!(
@@ -1731,15 +1753,15 @@ pub fn track_body_locations(
         match effect {
             Effect::BodyKept(extent) if extent.index == index => {
                 if let Some(location) = location {
-                    rows.body_kept(*extent, location);
+                    rows.add_body_extent(*extent, location);
                 }
             }
             Effect::BodyKept(extent) => {
                 if let Some(location) = rows.locate(extent.index) {
-                    rows.body_kept(*extent, location);
+                    rows.add_body_extent(*extent, location);
                 }
             }
-            Effect::BodyDropped(extent) => rows.body_dropped(*extent),
+            Effect::BodyDropped(extent) => rows.remove_body_extent(*extent),
             _ => {}
         }
     }
@@ -1754,28 +1776,28 @@ fn stop_or_reopen(health: &Health, what: &str, error: &StoreError) -> bool {
     matches!(error, StoreError::NoSpace(_))
 }
 
-fn list_is_full(tenant: &str) -> v1::WriteRecordsResponse {
+fn suppression_list_full_response(tenant: &str) -> v1::WriteRecordsResponse {
     v1::WriteRecordsResponse {
         outcome: v1::WriteRecordsOutcome::Full.into(),
         text: format!(
             "the suppression list of tenant {tenant} has reached its limit of {} MiB; remove entries first",
-            queue::LIST_BYTES_MAX >> 20
+            queue::SUPPRESSION_LIST_BYTES_MAX >> 20
         ),
         ..Default::default()
     }
 }
 
-fn plan(placement: &Placement) -> Plan {
+fn placement_to_plan(placement: &Placement) -> MembershipPlan {
     let voters: BTreeSet<u64> = placement.voters.clone();
     let leader = placement.peer_on(placement.leader).unwrap_or(0);
-    Plan {
+    MembershipPlan {
         version: placement.version,
         voters,
         leader,
     }
 }
 
-fn contains(members: &Membership, peer: u64) -> bool {
+fn is_member(members: &Membership, peer: u64) -> bool {
     let all = [&members.voters, &members.learners, &members.voters_outgoing];
     all.into_iter().any(|peers| peers.contains(&peer))
 }
@@ -1814,13 +1836,13 @@ mod declared_tests {
     /// default retry policy.
     #[test]
     fn config_wait_starts_when_node_first_leads() {
-        let (mut untold, begun) = (ConfigWait::default(), Instant::now());
+        let (mut config_wait, begun) = (ConfigWait::default(), Instant::now());
         let late = begun + 60 * CONFIG_WAIT_TIMEOUT;
-        assert!(!untold.is_over(false, false, late));
-        assert!(!untold.is_over(false, true, late));
-        assert!(untold.is_over(true, true, late));
+        assert!(!config_wait.is_over(false, false, late));
+        assert!(!config_wait.is_over(false, true, late));
+        assert!(config_wait.is_over(true, true, late));
         // Regaining leadership does not restart the wait.
-        assert!(!untold.is_over(false, false, late + CONFIG_WAIT_TIMEOUT / 2));
-        assert!(untold.is_over(false, true, late + CONFIG_WAIT_TIMEOUT));
+        assert!(!config_wait.is_over(false, false, late + CONFIG_WAIT_TIMEOUT / 2));
+        assert!(config_wait.is_over(false, true, late + CONFIG_WAIT_TIMEOUT));
     }
 }

@@ -1,5 +1,5 @@
-//! Reply channels for pending requests. Leaders identify requests and lease streams by ID; this
-//! module maps the IDs to channels and permits.
+//! Reply channels for pending requests. Shard leaders refer to requests and lease streams by ID,
+//! and this module maps the IDs to their channels.
 
 use std::collections::HashMap;
 
@@ -21,7 +21,7 @@ pub enum Reply {
 /// All pending requests and lease streams. Dropping an unanswered reply notifies its client.
 #[derive(Default)]
 pub struct Replies {
-    last: RequestId,
+    last_request_id: RequestId,
     waiting: HashMap<RequestId, Reply>,
     streams: HashMap<StreamId, UnboundedSender<Outgoing>>,
 }
@@ -29,9 +29,9 @@ pub struct Replies {
 impl Replies {
     /// Registers a request and returns its ID.
     pub fn add(&mut self, reply: Reply) -> RequestId {
-        self.last += 1;
-        self.waiting.insert(self.last, reply);
-        self.last
+        self.last_request_id += 1;
+        self.waiting.insert(self.last_request_id, reply);
+        self.last_request_id
     }
 
     /// Drops a request that will not be answered. Its outcome is unknown.
@@ -40,12 +40,12 @@ impl Replies {
     }
 
     /// Registers a lease stream.
-    pub fn connected(&mut self, stream: StreamId, to: UnboundedSender<Outgoing>) {
+    pub fn add_stream(&mut self, stream: StreamId, to: UnboundedSender<Outgoing>) {
         self.streams.insert(stream, to);
     }
 
     /// Removes a lease stream.
-    pub fn disconnected(&mut self, stream: StreamId) {
+    pub fn remove_stream(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
     }
 
@@ -74,7 +74,10 @@ impl Replies {
     }
 
     /// Removes and returns the replies that the Raft thread sends at commit.
-    pub fn at_commit(&mut self, requests: Vec<(Ticket, RequestId)>) -> Vec<(Ticket, AppendReply)> {
+    pub fn take_commit_replies(
+        &mut self,
+        requests: Vec<(Ticket, RequestId)>,
+    ) -> Vec<(Ticket, AppendReply)> {
         let replies = requests.into_iter().filter_map(|(ticket, request)| {
             match self.waiting.remove(&request)? {
                 Reply::Append(reply) => Some((ticket, reply)),

@@ -1,11 +1,11 @@
-//! Body write amplification of three workloads, beside that of a model of the same: `cargo test
-//! --release -p replica -- --ignored --nocapture amplification`.
+//! Measures the write amplification of message bodies for three workloads and compares it with a
+//! model. Run with `cargo test --release -p replica -- --ignored --nocapture amplification`.
 //!
-//! The real log, collector and planner run on a simulated disk under a virtual clock: eight hours,
-//! twenty messages a second, segments of 256 messages, sixty seconds before a segment may be
-//! collected, a flush of the state every two seconds. The model beside it knows only segments,
-//! lifetimes and the threshold; it has no batches, flushes, pins, reserve, step or order of
-//! copying. Scale is one factor: a message here is 1 KiB where the model means 1 MB.
+//! The real log, collector and planner run on a simulated disk with a virtual clock: eight hours,
+//! 20 messages per second, 256 messages per segment, a minimum segment age of 60 s and a state
+//! flush every 2 s. The model covers only segments, message lifetimes and the collection threshold.
+//! It has no batches, flushes, pins, reserved space, step size or copy order. Sizes are scaled
+//! down: a 1 KiB message here stands for 1 MB in the model.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -14,44 +14,46 @@ use queue::ClusterId;
 use wal::{LogConfig, SimDisk};
 
 use super::super::CollectConfig;
-use super::world::{SplitMix64, World};
+use super::harness::{CollectorHarness, SplitMix64};
 
-const HOUR: f64 = 3_600.0;
-const SECONDS: u64 = 8 * 3_600;
-const RATE: u64 = 20;
-const SEGMENT: usize = 256;
-const DELAY: u64 = 60;
+const SECONDS_PER_HOUR: f64 = 3_600.0;
+const SIMULATED_SECONDS: u64 = 8 * 3_600;
+const MESSAGES_PER_SECOND: u64 = 20;
+const MESSAGES_PER_SEGMENT: usize = 256;
+const MIN_SEGMENT_AGE_SECONDS: u64 = 60;
 /// Data size that makes a record 1 KiB, including the header and the context or digest.
-const DATA: usize = 1_024 - 64;
+const BODY_BYTES: usize = 1_024 - 64;
 
 /// Samples a message lifetime: 95% leave in about 2 s, 4% in about half an hour, 1% within five
 /// days.
-fn normal(chance: &mut SplitMix64, _now: f64) -> f64 {
-    let kind = chance.next_f64();
-    let exponential = |chance: &mut SplitMix64, mean: f64| -mean * (1.0 - chance.next_f64()).ln();
+fn normal_lifetime(rng: &mut SplitMix64, _now: f64) -> f64 {
+    let kind = rng.next_f64();
+    let exponential = |rng: &mut SplitMix64, mean: f64| -mean * (1.0 - rng.next_f64()).ln();
     if kind < 0.95 {
-        exponential(chance, 2.0)
+        exponential(rng, 2.0)
     } else if kind < 0.99 {
-        exponential(chance, 1_800.0)
+        exponential(rng, 1_800.0)
     } else {
-        HOUR + chance.next_f64() * (120.0 * HOUR - HOUR)
+        SECONDS_PER_HOUR + rng.next_f64() * (120.0 * SECONDS_PER_HOUR - SECONDS_PER_HOUR)
     }
 }
 
-/// 30 % of what comes in two hours is parked until they are over.
-fn outage(chance: &mut SplitMix64, now: f64) -> f64 {
-    if now > 2.0 * HOUR && now < 4.0 * HOUR && chance.next_f64() < 0.3 {
-        return 4.0 * HOUR - now - 1_200.0 * (1.0 - chance.next_f64()).ln();
+/// Samples a message lifetime in seconds with a two-hour outage: 30% of the messages that arrive
+/// during the outage stay queued until it ends.
+fn outage_lifetime(rng: &mut SplitMix64, now: f64) -> f64 {
+    if now > 2.0 * SECONDS_PER_HOUR && now < 4.0 * SECONDS_PER_HOUR && rng.next_f64() < 0.3 {
+        return 4.0 * SECONDS_PER_HOUR - now - 1_200.0 * (1.0 - rng.next_f64()).ln();
     }
-    normal(chance, now)
+    normal_lifetime(rng, now)
 }
 
-/// 40 % waits for a throttled site, up to two hours.
-fn throttled(chance: &mut SplitMix64, now: f64) -> f64 {
-    if chance.next_f64() < 0.4 {
-        return chance.next_f64() * 2.0 * HOUR;
+/// Samples a message lifetime in seconds with a throttling destination: 40% of the messages wait
+/// for up to two hours.
+fn throttled_lifetime(rng: &mut SplitMix64, now: f64) -> f64 {
+    if rng.next_f64() < 0.4 {
+        return rng.next_f64() * 2.0 * SECONDS_PER_HOUR;
     }
-    normal(chance, now)
+    normal_lifetime(rng, now)
 }
 
 type Workload = fn(&mut SplitMix64, f64) -> f64;
@@ -60,56 +62,72 @@ type Workload = fn(&mut SplitMix64, f64) -> f64;
 /// Python model with the same parameters (20 units per second, 8 h, 256 units per segment, 60 s, no
 /// sorting by exit time, seed 1). The model in this file is validated against these.
 const WORKLOADS: [(&str, Workload, [f64; 2]); 3] = [
-    ("95% 2 s, 4% 30 min, 1% to 5 days", normal, [1.058, 1.081]),
-    ("30% parked in a 2 h outage", outage, [1.121, 1.219]),
-    ("40% throttled, 0 to 2 h", throttled, [1.275, 1.753]),
+    (
+        "95% 2 s, 4% 30 min, 1% to 5 days",
+        normal_lifetime,
+        [1.058, 1.081],
+    ),
+    (
+        "30% parked in a 2 h outage",
+        outage_lifetime,
+        [1.121, 1.219],
+    ),
+    (
+        "40% throttled, 0 to 2 h",
+        throttled_lifetime,
+        [1.275, 1.753],
+    ),
 ];
 
 /// Percent by which two runs of one model with different random numbers may differ.
 const MODEL_TOLERANCE_PERCENT: f64 = 3.0;
 
 /// Measures the write amplification of the real log and collector.
-fn real(workload: Workload, threshold: u8) -> Result<f64, Box<dyn std::error::Error>> {
+fn measure_amplification(
+    workload: Workload,
+    threshold: u8,
+) -> Result<f64, Box<dyn std::error::Error>> {
     let log = LogConfig {
         // Extra space for the header, STATE records and batch padding.
-        segment_bytes: SEGMENT as u64 * 1_024 + 16 * 1_024,
+        segment_bytes: MESSAGES_PER_SEGMENT as u64 * 1_024 + 16 * 1_024,
         max_entry_bytes: 64 << 10,
         batch_bytes: 256 << 10,
         background: false,
         ..LogConfig::new(ClusterId([7; 16]), 42)
     };
     let config = CollectConfig {
-        threshold: Some(threshold),
-        min_age_ms: DELAY * 1_000,
+        live_threshold_percent: Some(threshold),
+        min_age_ms: MIN_SEGMENT_AGE_SECONDS * 1_000,
         step_bytes: 64 << 10,
         ..CollectConfig::default()
     };
-    let mut world = World::new(SimDisk::new(8 << 30, 1), log, config);
-    let mut chance = SplitMix64(1);
+    let mut harness = CollectorHarness::new(SimDisk::new(8 << 30, 1), log, config);
+    let mut rng = SplitMix64(1);
     let mut deaths = BinaryHeap::new();
-    for second in 0..SECONDS {
-        world.now_ms = second * 1_000;
+    for second in 0..SIMULATED_SECONDS {
+        harness.now_ms = second * 1_000;
         while deaths.peek().is_some_and(|Reverse((at, _))| *at <= second) {
             if let Some(Reverse((_, id))) = deaths.pop() {
-                world.settle(id);
+                harness.settle(id);
             }
         }
-        for id in world.append_many(1, DATA, RATE as usize)? {
-            let life = workload(&mut chance, second as f64);
+        for id in harness.append_many(1, BODY_BYTES, MESSAGES_PER_SECOND as usize)? {
+            let life = workload(&mut rng, second as f64);
             deaths.push(Reverse(((second as f64 + life).ceil() as u64, id)));
         }
         if second % 2 == 0 {
-            world.flush();
+            harness.flush();
         }
-        while world.collect()? {}
-        world.apply_pending_moves();
+        while harness.collect_step()? {}
+        harness.apply_pending_moves();
     }
-    world.check()?;
-    Ok(1.0 + world.moved as f64 / world.appended as f64)
+    harness.verify_bodies()?;
+    Ok(1.0 + harness.moved as f64 / harness.appended as f64)
 }
 
-/// The model: segments of 256 units, looked at when sixty seconds old and then every sixty.
-fn model(workload: Workload, threshold: f64) -> f64 {
+/// Computes the write amplification in a simplified model. Segments hold 256 messages, and are
+/// considered for collection at an age of 60 s and every 60 s after that.
+fn model_amplification(workload: Workload, threshold: f64) -> f64 {
     #[derive(Default)]
     struct Segment {
         units: usize,
@@ -121,21 +139,22 @@ fn model(workload: Workload, threshold: f64) -> f64 {
     struct Model {
         segments: BTreeMap<u64, Segment>,
         open: BTreeMap<u32, u64>,
-        place: BTreeMap<u64, u64>,
-        looks: BinaryHeap<Reverse<(u64, u64)>>,
+        segment_of_unit: BTreeMap<u64, u64>,
+        scheduled_checks: BinaryHeap<Reverse<(u64, u64)>>,
         next: u64,
         written: u64,
     }
     impl Model {
         fn put(&mut self, unit: u64, generation: u32, now: u64) {
             let open = self.open.get(&generation).copied();
-            let full = open.is_none_or(|id| self.segments[&id].units >= SEGMENT);
+            let full = open.is_none_or(|id| self.segments[&id].units >= MESSAGES_PER_SEGMENT);
             let id = if full {
                 if let Some(full) = open {
                     if let Some(segment) = self.segments.get_mut(&full) {
                         segment.sealed = true;
                     }
-                    self.looks.push(Reverse((now + DELAY, full)));
+                    self.scheduled_checks
+                        .push(Reverse((now + MIN_SEGMENT_AGE_SECONDS, full)));
                 }
                 self.next += 1;
                 self.open.insert(generation, self.next);
@@ -147,17 +166,17 @@ fn model(workload: Workload, threshold: f64) -> f64 {
             segment.generation = generation;
             segment.units += 1;
             segment.live.insert(unit, ());
-            self.place.insert(unit, id);
+            self.segment_of_unit.insert(unit, id);
             self.written += 1;
         }
     }
-    let (mut it, mut chance) = (Model::default(), SplitMix64(1));
+    let (mut it, mut rng) = (Model::default(), SplitMix64(1));
     let mut deaths = BinaryHeap::new();
     let mut units = 0;
-    for second in 0..SECONDS {
+    for second in 0..SIMULATED_SECONDS {
         while deaths.peek().is_some_and(|Reverse((at, _))| *at <= second) {
             if let Some(Reverse((_, unit))) = deaths.pop()
-                && let Some(id) = it.place.remove(&unit)
+                && let Some(id) = it.segment_of_unit.remove(&unit)
                 && let Some(segment) = it.segments.get_mut(&id)
             {
                 segment.live.remove(&unit);
@@ -166,18 +185,18 @@ fn model(workload: Workload, threshold: f64) -> f64 {
                 }
             }
         }
-        for _ in 0..RATE {
+        for _ in 0..MESSAGES_PER_SECOND {
             units += 1;
-            let life = workload(&mut chance, second as f64);
+            let life = workload(&mut rng, second as f64);
             it.put(units, 0, second);
             deaths.push(Reverse(((second as f64 + life).ceil() as u64, units)));
         }
         while it
-            .looks
+            .scheduled_checks
             .peek()
             .is_some_and(|Reverse((at, _))| *at <= second)
         {
-            let Some(Reverse((_, id))) = it.looks.pop() else {
+            let Some(Reverse((_, id))) = it.scheduled_checks.pop() else {
                 break;
             };
             let Some(segment) = it.segments.get(&id) else {
@@ -190,7 +209,8 @@ fn model(workload: Workload, threshold: f64) -> f64 {
                     .for_each(|unit| it.put(unit, generation, second));
                 it.segments.remove(&id);
             } else {
-                it.looks.push(Reverse((second + DELAY, id)));
+                it.scheduled_checks
+                    .push(Reverse((second + MIN_SEGMENT_AGE_SECONDS, id)));
             }
         }
     }
@@ -199,7 +219,7 @@ fn model(workload: Workload, threshold: f64) -> f64 {
 
 #[test]
 #[ignore = "a measurement: minutes, and only worth its time with --release"]
-fn amplification_of_three_workloads_beside_the_model() -> Result<(), Box<dyn std::error::Error>> {
+fn measured_amplification_matches_model() -> Result<(), Box<dyn std::error::Error>> {
     println!(
         "{:34} {:>9} {:>6} {:>6} {:>6}",
         "workload", "threshold", "real", "design", "diff"
@@ -207,7 +227,7 @@ fn amplification_of_three_workloads_beside_the_model() -> Result<(), Box<dyn std
     let mut worst: f64 = 0.0;
     for (name, workload, published) in WORKLOADS {
         for (threshold, published) in [25, 50].into_iter().zip(published) {
-            let real = real(workload, threshold)?;
+            let real = measure_amplification(workload, threshold)?;
             let diff = (real / published - 1.0) * 100.0;
             println!("{name:34} {threshold:>8}% {real:>6.3} {published:>6.3} {diff:>5.1}%");
             worst = worst.max(diff.abs());
@@ -217,13 +237,14 @@ fn amplification_of_three_workloads_beside_the_model() -> Result<(), Box<dyn std
     Ok(())
 }
 
-/// Some seconds with --release; without, as long as the measurement.
+/// Checks the model against the reference values. Takes a few seconds with `--release`, and minutes
+/// without.
 #[test]
 #[ignore = "it belongs to the measurement above"]
 fn amplification_model_matches_reference() {
     for (name, workload, published) in WORKLOADS {
         for (threshold, published) in [25.0, 50.0].into_iter().zip(published) {
-            let here = model(workload, threshold / 100.0);
+            let here = model_amplification(workload, threshold / 100.0);
             let diff = (here / published - 1.0) * 100.0;
             println!("{name:34} {threshold:>8}% {here:>6.3} {published:>6.3} {diff:>5.1}%");
             assert!(diff.abs() < MODEL_TOLERANCE_PERCENT, "{name}: {diff:.1} %");

@@ -2,53 +2,65 @@
 
 use wal::SimDisk;
 
-use super::super::{Move, MoveBatch};
-use super::world::{SplitMix64, World, data, eager, small};
+use super::super::{BodyMove, MoveBatch};
+use super::harness::{
+    CollectorHarness, SplitMix64, eager_collect_config, entry_data, small_log_config,
+};
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 /// Creates a replica whose segments are 20% live and ready for collection.
-fn mostly_dead(seed: u64) -> Result<World, Box<dyn std::error::Error>> {
-    let mut world = World::new(SimDisk::new(4 << 20, seed), small(), eager());
+fn replica_with_mostly_dead_segments(
+    seed: u64,
+) -> Result<CollectorHarness, Box<dyn std::error::Error>> {
+    let mut harness = CollectorHarness::new(
+        SimDisk::new(4 << 20, seed),
+        small_log_config(),
+        eager_collect_config(),
+    );
     for at in 0..150 {
-        let id = world.append(1 + at % 2, 3_000)?.ok_or("full")?;
+        let id = harness.append(1 + at % 2, 3_000)?.ok_or("full")?;
         if at % 5 != 0 {
-            world.settle(id);
+            harness.settle(id);
         }
     }
-    world.flush();
-    Ok(world)
+    harness.flush();
+    Ok(harness)
 }
 
-/// cockroach#114411, #114191, #113135, ra#589: directories not fsynced; a file removed before what
-/// refers to it was durably changed; an index file not fsynced.
+/// Guards against bugs seen in other systems (cockroach#114411, #114191, #113135, ra#589):
+/// directories that are not fsynced, a file removed before the references to it are durably
+/// changed, and an index file that is not fsynced.
 #[test]
-fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
+fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> TestResult {
     let mut operations = 0;
     loop {
-        let mut world = mostly_dead(operations)?;
-        let before = world.rows.clone();
-        assert!(before.len() == 30 && world.generation() == 0);
-        world.disk.crash_after(operations);
-        let collected = world.collect_all();
-        let crashed = world.disk.is_down();
+        let mut harness = replica_with_mostly_dead_segments(operations)?;
+        let before = harness.rows.clone();
+        assert!(before.len() == 30 && harness.max_generation() == 0);
+        harness.disk.crash_after(operations);
+        let collected = harness.collect_all();
+        let crashed = harness.disk.is_down();
         if operations.is_multiple_of(3) && crashed {
-            world.disk.kill_process();
+            harness.disk.kill_process();
         } else {
-            world.disk.restart();
+            harness.disk.restart();
         }
-        world.reopen()?;
-        world
-            .check()
+        harness.reopen()?;
+        harness
+            .verify_bodies()
             .map_err(|error| format!("crash at {operations}: {error}"))?;
-        assert!(world.rows.keys().eq(before.keys()), "crash at {operations}");
+        assert!(
+            harness.rows.keys().eq(before.keys()),
+            "crash at {operations}"
+        );
         // The interrupted collection can be completed.
-        world.collect_all()?;
-        world.check()?;
-        assert!(world.rows.keys().eq(before.keys()));
-        let segments = world.segments.list();
+        harness.collect_all()?;
+        harness.verify_bodies()?;
+        assert!(harness.rows.keys().eq(before.keys()));
+        let segments = harness.segments.list();
         let used: std::collections::BTreeSet<u64> =
-            world.rows.values().map(|at| at.segment).collect();
+            harness.rows.values().map(|at| at.segment).collect();
         let garbage = segments
             .iter()
             .filter(|it| it.generation > 0 && it.sealed && !used.contains(&it.id));
@@ -62,62 +74,66 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
     }
 }
 
-/// Appends, settles, steps of the collector, late moves, flushes, crashes of process and power: in
-/// any order.
-fn history(seed: u64) -> Result<(u64, u64), String> {
-    let mut chance = SplitMix64(seed);
-    let mut world = World::new(SimDisk::new(2 << 20, seed), small(), eager());
+/// Runs a random sequence of appends, settles, collector steps, delayed moves, flushes, process
+/// crashes and power failures. Returns the number of crashes and of moved bodies.
+fn run_random_operations(seed: u64) -> Result<(u64, u64), String> {
+    let mut rng = SplitMix64(seed);
+    let mut harness = CollectorHarness::new(
+        SimDisk::new(2 << 20, seed),
+        small_log_config(),
+        eager_collect_config(),
+    );
     let mut crashes = 0;
     for _ in 0..1_500 {
-        world.now_ms += 10;
-        match chance.below(100) {
+        harness.now_ms += 10;
+        match rng.below(100) {
             0..=44 => {
-                let (group, len) = (1 + chance.below(3) as u32, 500 + chance.below(5_000));
-                if let Ok(Some(id)) = world.append(group, len as usize)
-                    && chance.below(10) > 0
+                let (group, len) = (1 + rng.below(3) as u32, 500 + rng.below(5_000));
+                if let Ok(Some(id)) = harness.append(group, len as usize)
+                    && rng.below(10) > 0
                 {
-                    world.settle(id);
+                    harness.settle(id);
                 }
             }
             45..=49 => {
-                let at = chance.below(world.rows.len().max(1) as u64) as usize;
-                let id = world.rows.keys().nth(at).copied();
-                id.into_iter().for_each(|id| world.settle(id));
+                let at = rng.below(harness.rows.len().max(1) as u64) as usize;
+                let id = harness.rows.keys().nth(at).copied();
+                id.into_iter().for_each(|id| harness.settle(id));
             }
             50..=74 => {
-                let _ = world.collect();
+                let _ = harness.collect_step();
             }
-            75..=84 => world.apply_pending_moves(),
-            85..=94 => world.flush(),
+            75..=84 => harness.apply_pending_moves(),
+            85..=94 => harness.flush(),
             95 => {
-                let (reader, _index) = world.bodies();
-                for (id, at) in &world.rows {
+                let (reader, _index) = harness.body_reader();
+                for (id, at) in &harness.rows {
                     let whole = reader.read_data(*at, id.0, id.1, 0, at.data_len);
-                    if !world.disk.is_down() {
+                    if !harness.disk.is_down() {
                         let whole = whole.map_err(|error| format!("{id:?}: {error}"))?;
-                        assert_eq!(whole, data(*id, at.data_len as usize));
+                        assert_eq!(whole, entry_data(*id, at.data_len as usize));
                     }
                 }
             }
-            96 | 97 => world.disk.crash_after(chance.below(40)),
+            96 | 97 => harness.disk.crash_after(rng.below(40)),
             _ => {}
         }
-        if world.disk.is_down() {
+        if harness.disk.is_down() {
             crashes += 1;
-            match chance.below(3) {
-                0 => world.disk.kill_process(),
-                _ => world.disk.restart(),
+            match rng.below(3) {
+                0 => harness.disk.kill_process(),
+                _ => harness.disk.restart(),
             }
-            world.reopen()?;
-            world.check()?;
+            harness.reopen()?;
+            harness.verify_bodies()?;
         }
     }
-    world.disk.kill_process();
-    world.reopen()?;
-    world.check()?;
-    world.collect_all()?;
-    world.check()?;
-    Ok((crashes, world.moved))
+    harness.disk.kill_process();
+    harness.reopen()?;
+    harness.verify_bodies()?;
+    harness.collect_all()?;
+    harness.verify_bodies()?;
+    Ok((crashes, harness.moved))
 }
 
 #[test]
@@ -125,7 +141,7 @@ fn live_bodies_survive_random_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|n| n.parse().ok());
     let (mut crashes, mut moved) = (0, 0);
     for seed in 0..seeds.unwrap_or(120) {
-        match history(seed) {
+        match run_random_operations(seed) {
             Ok((c, m)) => (crashes, moved) = (crashes + c, moved + m),
             Err(error) => panic!("seed {seed}: {error}"),
         }
@@ -137,50 +153,51 @@ fn live_bodies_survive_random_crashes() {
     );
 }
 
-/// A settle between copy and move: the row stays gone, and the counters do not count the copy.
+/// If a message is settled after its body is copied but before the move is applied, its row stays
+/// deleted and the copy is not counted as moved.
 #[test]
-fn a_settle_while_its_body_is_copied_is_not_undone() -> Outcome {
-    let mut world = mostly_dead(1)?;
-    world.flush();
-    while world.collect()? {}
-    let settled: Vec<_> = world.rows.keys().copied().take(10).collect();
-    settled.iter().for_each(|id| world.settle(*id));
-    world.apply_pending_moves();
-    assert!(settled.iter().all(|id| !world.rows.contains_key(id)));
-    assert!(world.moved > 5 && world.moved <= world.rows.len() as u64);
-    world.collect_all()?;
-    world.check()?;
+fn a_settle_while_its_body_is_copied_is_not_undone() -> TestResult {
+    let mut harness = replica_with_mostly_dead_segments(1)?;
+    harness.flush();
+    while harness.collect_step()? {}
+    let settled: Vec<_> = harness.rows.keys().copied().take(10).collect();
+    settled.iter().for_each(|id| harness.settle(*id));
+    harness.apply_pending_moves();
+    assert!(settled.iter().all(|id| !harness.rows.contains_key(id)));
+    assert!(harness.moved > 5 && harness.moved <= harness.rows.len() as u64);
+    harness.collect_all()?;
+    harness.verify_bodies()?;
     Ok(())
 }
 
 /// A reader looked up a body's location before the segment was recycled and overwritten.
 #[test]
-fn reader_follows_relocated_body() -> Outcome {
-    let mut world = mostly_dead(2)?;
-    let before = world.rows.clone();
-    world.collect_all()?;
+fn reader_follows_relocated_body() -> TestResult {
+    let mut harness = replica_with_mostly_dead_segments(2)?;
+    let before = harness.rows.clone();
+    harness.collect_all()?;
     for _ in 0..400 {
-        let id = world.append(1, 3_000)?.ok_or("full")?;
-        world.settle(id);
-        world.flush();
+        let id = harness.append(1, 3_000)?.ok_or("full")?;
+        harness.settle(id);
+        harness.flush();
     }
-    let held: Vec<u64> = world.segments.list().iter().map(|it| it.id).collect();
+    let held: Vec<u64> = harness.segments.list().iter().map(|it| it.id).collect();
     assert!(before.values().any(|at| !held.contains(&at.segment)));
-    let (reader, _index) = world.bodies();
+    let (reader, _index) = harness.body_reader();
     for (id, old) in &before {
         let read = reader.read_data(*old, id.0, id.1, 0, old.data_len)?;
-        assert_eq!(read, data(*id, old.data_len as usize));
+        assert_eq!(read, entry_data(*id, old.data_len as usize));
     }
     Ok(())
 }
 
 /// A target segment has no live data yet, but is kept until the durable state refers to its copies.
 #[test]
-fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
-    let mut world = mostly_dead(3)?;
-    world.flush();
-    while world.collect()? {}
-    let targets: Vec<u64> = world
+fn target_segment_is_pinned_until_moves_are_durable() -> TestResult {
+    let mut harness = replica_with_mostly_dead_segments(3)?;
+    harness.flush();
+    while harness.collect_step()? {}
+    let targets: Vec<u64> = harness
         .segments
         .list()
         .iter()
@@ -189,19 +206,19 @@ fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
         .collect();
     assert!(!targets.is_empty());
     for target in &targets {
-        assert!(!world.segments.truncatable().contains(target));
-        world.segments.release(*target);
+        assert!(!harness.segments.truncatable().contains(target));
+        harness.segments.release(*target);
     }
-    world.segments.maintain();
-    world.apply_pending_moves();
-    world.check()?;
-    // Moves for bodies that are elsewhere by now change nothing.
-    let (id, at) = world.rows.first_key_value().ok_or("rows")?;
+    harness.segments.maintain();
+    harness.apply_pending_moves();
+    harness.verify_bodies()?;
+    // A move whose source location is out of date must change nothing.
+    let (id, at) = harness.rows.first_key_value().ok_or("rows")?;
     let (group, index, to) = (id.0, id.1, *at);
     let from = wal::Location { offset: 1, ..to };
-    world.apply_moves(MoveBatch {
+    harness.apply_moves(MoveBatch {
         number: 99,
-        moves: vec![Move {
+        moves: vec![BodyMove {
             replica: group,
             index,
             from,
@@ -209,30 +226,30 @@ fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
         }],
         pin: 0,
     });
-    world.check()?;
+    harness.verify_bodies()?;
     Ok(())
 }
 
-/// cockroach#37102, fsyncgate: a failed fsync of copies is never tried again, and no row was moved
-/// to them.
+/// A failed fsync of copied bodies is never retried, and no row is updated to point to the copies
+/// (cockroach#37102, fsyncgate).
 #[test]
-fn a_failed_fsync_of_copies_stops_the_collection_and_moves_nothing() -> Outcome {
-    let mut world = mostly_dead(4)?;
-    world.flush();
-    let before = world.rows.clone();
-    world.disk.fail_next_sync();
+fn a_failed_fsync_of_copies_stops_the_collection_and_moves_nothing() -> TestResult {
+    let mut harness = replica_with_mostly_dead_segments(4)?;
+    harness.flush();
+    let before = harness.rows.clone();
+    harness.disk.fail_next_sync();
     let failed = loop {
-        match world.collect() {
+        match harness.collect_step() {
             Ok(true) => {}
             Ok(false) => break None,
             Err(error) => break Some(error),
         }
     };
     assert!(failed.is_some_and(|error| error.contains("cannot write its copies")));
-    world.apply_pending_moves();
-    assert_eq!(world.rows, before);
-    world.disk.restart();
-    world.reopen()?;
-    world.check()?;
+    harness.apply_pending_moves();
+    assert_eq!(harness.rows, before);
+    harness.disk.restart();
+    harness.reopen()?;
+    harness.verify_bodies()?;
     Ok(())
 }

@@ -4,5 +4,5 @@
 mod amplification;
 mod crash;
 mod damage;
+mod harness;
 mod space;
-mod world;

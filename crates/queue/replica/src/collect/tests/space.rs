@@ -3,32 +3,36 @@
 use wal::SimDisk;
 
 use super::super::CollectConfig;
-use super::world::{World, eager, small};
+use super::harness::{CollectorHarness, eager_collect_config, small_log_config};
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
-const DISK: u64 = 2 << 20;
+const DISK_BYTES: u64 = 2 << 20;
 
-/// rabbit#15473, #12141, #13113, tikv#14700: one old unacknowledged message pinned the log, and the
-/// disk filled up.
+/// One old undelivered message must not pin the log and fill the disk (rabbit#15473, #12141,
+/// #13113, tikv#14700).
 #[test]
-fn one_parked_message_of_many_pins_neither_log_nor_disk() -> Outcome {
-    let mut world = World::new(SimDisk::new(DISK, 1), small(), eager());
+fn long_queued_messages_do_not_pin_log_segments() -> TestResult {
+    let mut harness = CollectorHarness::new(
+        SimDisk::new(DISK_BYTES, 1),
+        small_log_config(),
+        eager_collect_config(),
+    );
     let mut most = 0;
     let mut first = 0;
-    // About thirty times the disk.
+    // Write about thirty times the disk's capacity, leaving one message in 200 queued.
     for at in 0..20_000_u64 {
-        world.now_ms += 1;
-        let id = world.append(1, 3_000)?.ok_or("full")?;
+        harness.now_ms += 1;
+        let id = harness.append(1, 3_000)?.ok_or("full")?;
         if !at.is_multiple_of(200) {
-            world.settle(id);
+            harness.settle(id);
         }
         if at.is_multiple_of(20) {
-            world.flush();
-            while world.collect()? {}
-            world.apply_pending_moves();
-            most = most.max(world.segments.disk().used);
-            let oldest = world
+            harness.flush();
+            while harness.collect_step()? {}
+            harness.apply_pending_moves();
+            most = most.max(harness.segments.disk_usage().used);
+            let oldest = harness
                 .segments
                 .list()
                 .into_iter()
@@ -38,103 +42,112 @@ fn one_parked_message_of_many_pins_neither_log_nor_disk() -> Outcome {
             first = oldest;
         }
         if at.is_multiple_of(1_000) {
-            world.check()?;
+            harness.verify_bodies()?;
         }
     }
-    world.collect_all()?;
-    world.check()?;
-    let parked = world.rows.len() as u64 * 3_000;
-    assert_eq!(world.rows.len(), 100);
-    println!("parked {parked}, most used {most} of {DISK}, first segment {first}");
-    assert!(most < DISK * 9 / 10, "{most}");
+    harness.collect_all()?;
+    harness.verify_bodies()?;
+    let parked = harness.rows.len() as u64 * 3_000;
+    assert_eq!(harness.rows.len(), 100);
+    println!("parked {parked}, most used {most} of {DISK_BYTES}, first segment {first}");
+    assert!(most < DISK_BYTES * 9 / 10, "{most}");
     // The first segments were freed, although some of their mail is still queued.
     assert!(first > 800, "{first}");
     Ok(())
 }
 
-/// raft-engine#344, BK#571, BK#3205, ra#578, tikv#15846: the collection that frees a full disk had
-/// no room itself.
+/// Garbage collection must have enough space of its own to free a full disk (raft-engine#344,
+/// BK#571, BK#3205, ra#578, tikv#15846).
 #[test]
-fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
+fn a_full_disk_does_not_block_the_collection_that_frees_it() -> TestResult {
     // Use the default minimum age, which a full disk must skip.
     let config = CollectConfig {
         step_bytes: 8 << 10,
         ..CollectConfig::default()
     };
-    let mut world = World::new(SimDisk::new(DISK, 1), small(), config);
+    let mut harness =
+        CollectorHarness::new(SimDisk::new(DISK_BYTES, 1), small_log_config(), config);
     let mut all = Vec::new();
-    while let Some(id) = world.append(1, 3_000)? {
+    while let Some(id) = harness.append(1, 3_000)? {
         all.push(id);
         if all.len().is_multiple_of(50) {
-            world.flush();
-            while world.collect()? {}
-            world.apply_pending_moves();
+            harness.flush();
+            while harness.collect_step()? {}
+            harness.apply_pending_moves();
         }
     }
-    world.flush();
-    assert!(world.segments.disk().full);
-    assert_eq!(world.rows.len(), all.len());
-    while world.collect()? {}
-    world.apply_pending_moves();
-    assert_eq!(world.append(1, 3_000)?, None, "all of it lives");
+    harness.flush();
+    assert!(harness.segments.disk_usage().full);
+    assert_eq!(harness.rows.len(), all.len());
+    while harness.collect_step()? {}
+    harness.apply_pending_moves();
+    assert_eq!(harness.append(1, 3_000)?, None, "all of it lives");
 
     // Settle three of every four messages, so that no segment becomes completely dead.
     for id in all.iter().filter(|id| !id.1.is_multiple_of(4)) {
-        world.settle(*id);
+        harness.settle(*id);
     }
     let mut more = 0;
     for _ in 0..400 {
-        world.flush();
-        while world.collect()? {}
-        world.apply_pending_moves();
-        if let Some(id) = world.append(1, 3_000)? {
-            world.settle(id);
+        harness.flush();
+        while harness.collect_step()? {}
+        harness.apply_pending_moves();
+        if let Some(id) = harness.append(1, 3_000)? {
+            harness.settle(id);
             more += 1;
         }
-        world.check()?;
+        harness.verify_bodies()?;
     }
     println!(
         "{} of {} live, {more} more of 400",
-        world.rows.len(),
+        harness.rows.len(),
         all.len()
     );
     assert!(more > 380, "{more}");
-    assert!(!world.segments.disk().full, "{:?}", world.segments.disk());
+    assert!(
+        !harness.segments.disk_usage().full,
+        "{:?}",
+        harness.segments.disk_usage()
+    );
 
     // The state survives a restart, which needs no free space.
-    world.disk.kill_process();
-    world.reopen()?;
-    world.check()?;
+    harness.disk.kill_process();
+    harness.reopen()?;
+    harness.verify_bodies()?;
     Ok(())
 }
 
 /// When another program fills the disk, collection pauses safely and resumes once there is space.
 #[test]
-fn a_disk_taken_by_something_else_postpones_the_collection() -> Outcome {
-    let mut world = World::new(SimDisk::new(DISK, 1), small(), eager());
+fn collection_resumes_after_other_program_frees_disk() -> TestResult {
+    let mut harness = CollectorHarness::new(
+        SimDisk::new(DISK_BYTES, 1),
+        small_log_config(),
+        eager_collect_config(),
+    );
     let mut at = 0;
-    while let Some(id) = world.append(1, 3_000)? {
+    while let Some(id) = harness.append(1, 3_000)? {
         at += 1;
         if at % 4 != 0 {
-            world.settle(id);
+            harness.settle(id);
         }
         if at == 200 {
-            world.disk.set_foreign_bytes(DISK);
+            harness.disk.set_foreign_bytes(DISK_BYTES);
         }
     }
-    world.flush();
+    harness.flush();
     for _ in 0..50 {
-        world.now_ms += 2_000;
-        world.flush();
-        while world.collect()? {}
-        world.apply_pending_moves();
-        world.check()?;
+        harness.now_ms += 2_000;
+        harness.flush();
+        while harness.collect_step()? {}
+        harness.apply_pending_moves();
+        harness.verify_bodies()?;
     }
-    world.disk.set_foreign_bytes(0);
-    world.now_ms += 2_000;
-    world.collect_all()?;
-    world.check()?;
-    assert!(!world.segments.disk().full);
-    assert!(world.append(1, 3_000)?.is_some());
+    harness.disk.set_foreign_bytes(0);
+    harness.now_ms += 2_000;
+    harness.collect_all()?;
+    harness.verify_bodies()?;
+    assert!(!harness.segments.disk_usage().full);
+    assert!(harness.append(1, 3_000)?.is_some());
     Ok(())
 }

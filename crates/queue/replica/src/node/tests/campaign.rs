@@ -1,21 +1,21 @@
-//! Tests that a driver can defer ticks while no election is imminent.
+//! Tests that the caller of a Raft group can defer ticks while no election is imminent.
 
 use super::*;
 
 #[test]
 fn may_campaign_is_true_only_shortly_before_election() {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
     for _ in 0..30 {
-        room.tick(1);
-        assert!(!room.groups.iter().any(|g| g.may_campaign_within(4)));
+        cluster.tick(1);
+        assert!(!cluster.groups.iter().any(|g| g.may_campaign_within(4)));
     }
-    room.dead = room.leader();
+    cluster.crashed = cluster.leader();
     let mut warned = 0;
-    while room.groups[1].role() == Role::Follower {
-        warned += usize::from(room.groups[1].may_campaign_within(4));
-        room.groups[1].handle(Input::Tick);
-        room.groups[1].drain();
+    while cluster.groups[1].role() == Role::Follower {
+        warned += usize::from(cluster.groups[1].may_campaign_within(4));
+        cluster.groups[1].handle(Input::Tick);
+        cluster.groups[1].drain();
     }
     assert!(warned >= 4, "{warned} ticks before");
 }

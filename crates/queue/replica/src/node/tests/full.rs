@@ -2,89 +2,93 @@
 
 use super::*;
 
-fn room_with_full(full: &[u64]) -> TestCluster {
-    let mut room = TestCluster::of_three();
-    room.tick(12);
-    assert_eq!(room.leader(), Some(0));
+fn cluster_with_full_disks(full: &[u64]) -> TestCluster {
+    let mut cluster = TestCluster::with_three_replicas();
+    cluster.tick(12);
+    assert_eq!(cluster.leader(), Some(0));
     for k in 0..3 {
         for &peer in full {
-            room.handle(k, Input::PeerFull { peer, full: true });
+            cluster.handle(k, Input::PeerFull { peer, full: true });
         }
     }
-    room
+    cluster
 }
 
-fn last_of(room: &TestCluster, k: usize) -> u64 {
-    room.groups[k].status().last
+fn last_index(cluster: &TestCluster, k: usize) -> u64 {
+    cluster.groups[k].status().last
 }
 
 #[test]
 fn replication_pauses_for_one_full_follower_not_two() {
-    let mut room = room_with_full(&[3]);
-    let before = last_of(&room, 2);
+    let mut cluster = cluster_with_full_disks(&[3]);
+    let before = last_index(&cluster, 2);
     for ticket in 1..=5 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
-        room.tick(2);
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.tick(2);
     }
-    assert_eq!(last_of(&room, 1), before + 5);
-    assert_eq!(last_of(&room, 2), before, "the others can do without it");
+    assert_eq!(last_index(&cluster, 1), before + 5);
+    assert_eq!(
+        last_index(&cluster, 2),
+        before,
+        "the others can do without it"
+    );
 
     // With both followers full, entries must still replicate so that space can be freed.
-    room.handle(
+    cluster.handle(
         0,
         Input::PeerFull {
             peer: 2,
             full: true,
         },
     );
-    room.handle(0, Input::Propose(vec![proposal(6, 10)]));
-    room.tick(10);
+    cluster.handle(0, Input::Propose(vec![proposal(6, 10)]));
+    cluster.tick(10);
     assert_eq!(
-        (last_of(&room, 1), last_of(&room, 2)),
+        (last_index(&cluster, 1), last_index(&cluster, 2)),
         (before + 6, before + 6)
     );
-    assert_eq!(room.groups[0].status().committed, before + 6);
+    assert_eq!(cluster.groups[0].status().committed, before + 6);
 }
 
 #[test]
 fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
-    let mut room = room_with_full(&[1, 2]);
-    room.tick(40);
+    let mut cluster = cluster_with_full_disks(&[1, 2]);
+    cluster.tick(40);
     assert_eq!(
-        room.leader(),
+        cluster.leader(),
         Some(0),
         "with two full there is nobody who could do better"
     );
     for k in 0..3 {
-        room.handle(
+        cluster.handle(
             k,
             Input::PeerFull {
                 peer: 2,
                 full: false,
             },
         );
-        room.handle(
+        cluster.handle(
             k,
             Input::PeerFull {
                 peer: 3,
                 full: true,
             },
         );
-        room.handle(
+        cluster.handle(
             k,
             Input::PeerFull {
                 peer: 1,
                 full: false,
             },
         );
-        room.handle(
+        cluster.handle(
             k,
             Input::PeerFull {
                 peer: 3,
                 full: false,
             },
         );
-        room.handle(
+        cluster.handle(
             k,
             Input::PeerFull {
                 peer: 1,
@@ -92,70 +96,83 @@ fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
             },
         );
     }
-    room.tick(40);
-    assert!(matches!(room.leader(), Some(1 | 2)), "{:?}", room.leader());
+    cluster.tick(40);
+    assert!(
+        matches!(cluster.leader(), Some(1 | 2)),
+        "{:?}",
+        cluster.leader()
+    );
 }
 
 #[test]
 fn hung_disk_timer_restarts_when_space_returns() {
-    let mut room = room_with_full(&[2]);
-    room.hung = Some(1);
-    room.handle(
+    let mut cluster = cluster_with_full_disks(&[2]);
+    cluster.hung_disk = Some(1);
+    cluster.handle(
         0,
         Input::PeerFull {
             peer: 2,
             full: false,
         },
     );
-    room.handle(0, Input::Propose(vec![proposal(1, 10)]));
-    room.tick(700);
+    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    cluster.tick(700);
     let died = |event: &(usize, Action)| matches!(event, (1, Action::Abort { .. }));
-    assert!(!room.events.iter().any(died), "it waits for room");
-    room.handle(
+    assert!(!cluster.events.iter().any(died), "it waits for room");
+    cluster.handle(
         1,
         Input::PeerFull {
             peer: 2,
             full: false,
         },
     );
-    room.tick(500);
-    assert!(!room.events.iter().any(died), "it has its 30 s from now on");
-    room.tick(200);
-    assert!(room.events.iter().any(died));
+    cluster.tick(500);
+    assert!(
+        !cluster.events.iter().any(died),
+        "it has its 30 s from now on"
+    );
+    cluster.tick(200);
+    assert!(cluster.events.iter().any(died));
 }
 
 #[test]
 fn stuck_full_follower_does_not_block_truncation() {
-    let mut room = room_with_full(&[3]);
+    let mut cluster = cluster_with_full_disks(&[3]);
     for ticket in 1..=5 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
-    let truncate = |room: &mut TestCluster| {
-        let upto = room.groups[0].status().committed;
+    let truncate = |cluster: &mut TestCluster| {
+        let upto = cluster.groups[0].status().committed;
         for index in 1..=upto {
-            room.handle(0, Input::Applied { index });
+            cluster.handle(0, Input::Applied { index });
         }
         let over_budget = true;
-        room.handle(0, Input::Truncate { upto, over_budget });
-        room.groups[0].status().first > upto
+        cluster.handle(0, Input::Truncate { upto, over_budget });
+        cluster.groups[0].status().first > upto
     };
-    assert!(!truncate(&mut room), "the log keeps what the third lacks");
-    room.tick(300);
-    assert!(!truncate(&mut room), "our disk has room, so it is kept on");
+    assert!(
+        !truncate(&mut cluster),
+        "the log keeps what the third lacks"
+    );
+    cluster.tick(300);
+    assert!(
+        !truncate(&mut cluster),
+        "our disk has room, so it is kept on"
+    );
     // Now the leader is full too, but peer 2 is not. Peer 3 still gets no appends and must not
     // block truncation.
-    room.handle(
+    cluster.handle(
         0,
         Input::PeerFull {
             peer: 1,
             full: true,
         },
     );
-    room.dropping_inbound = Some(2);
-    truncate(&mut room);
-    room.tick(250);
-    assert!(truncate(&mut room));
-    let status = room.groups[0].status();
+    cluster.dropping_inbound = Some(2);
+    truncate(&mut cluster);
+    cluster.tick(250);
+    assert!(truncate(&mut cluster));
+    let status = cluster.groups[0].status();
     let left = |peer| {
         status
             .peers
@@ -173,27 +190,27 @@ fn followers_treat_settle_with_bounce_as_urgent() {
         carries_mail: |context| context.first() == Some(&b'm'),
         ..config(peer, &[1, 2, 3])
     };
-    let mut room = TestCluster::new((1..=3).map(|peer| group(config(peer), 1 << 20)).collect());
-    room.tick(12);
+    let mut cluster = TestCluster::new((1..=3).map(|peer| group(config(peer), 1 << 20)).collect());
+    cluster.tick(12);
     let entry = |ticket, context: &'static [u8], urgent| Proposal {
         context: Bytes::from_static(context),
         urgent,
         ..proposal(ticket, 100)
     };
     for (context, urgent) in [(&b"mail"[..], false), (&b"settle"[..], true)] {
-        room.written.clear();
-        room.handle(0, Input::Propose(vec![entry(1, context, urgent)]));
-        room.written.sort_unstable();
-        room.written.dedup();
-        assert_eq!(room.written, [(0, urgent), (1, urgent), (2, urgent)]);
+        cluster.written.clear();
+        cluster.handle(0, Input::Propose(vec![entry(1, context, urgent)]));
+        cluster.written.sort_unstable();
+        cluster.written.dedup();
+        assert_eq!(cluster.written, [(0, urgent), (1, urgent), (2, urgent)]);
     }
 }
 
-/// cockroach#90314, etcd#14624, nats#7233, tikv#12247: limits counted messages, and a follower with
-/// a slow disk ran out of memory. All groups of a node share one budget, and what is not on disk
-/// yet cannot be evicted.
+/// A follower with a slow disk must not run out of memory, as happened in systems whose limits
+/// counted messages instead of bytes (cockroach#90314, etcd#14624, nats#7233, tikv#12247). All
+/// groups of a node share one cache budget, and entries that are not yet on disk cannot be evicted.
 #[test]
-fn trap_7_follower_with_hung_disk_has_bounded_memory() {
+fn follower_with_hung_disk_has_bounded_memory() {
     const LIMIT: usize = 1 << 20;
     const ENTRY_BYTES: usize = 128 << 10;
     let budgets: Vec<_> = (0..3).map(|_| CacheBudget::new(LIMIT)).collect();
@@ -201,18 +218,18 @@ fn trap_7_follower_with_hung_disk_has_bounded_memory() {
         let log = GroupLog::new(budget.clone());
         Group::new(config(peer, &[1, 2, 3]), log, HardState::default(), 0).unwrap()
     });
-    let mut room = TestCluster::new(groups.collect());
-    room.tick(12);
-    room.hung = Some(1);
+    let mut cluster = TestCluster::new(groups.collect());
+    cluster.tick(12);
+    cluster.hung_disk = Some(1);
     for ticket in 1..=200 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, ENTRY_BYTES)]));
-        room.tick(1);
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, ENTRY_BYTES)]));
+        cluster.tick(1);
         let used = budgets[1].used();
         assert!(
             used <= 2 * LIMIT + 2 * ENTRY_BYTES,
             "{used} octets after {ticket}"
         );
     }
-    assert!(room.committed(200), "the others go on");
+    assert!(cluster.committed(200), "the others go on");
     assert!(budgets[1].used() > LIMIT, "the bound was reached");
 }

@@ -9,16 +9,17 @@ mod behind;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TransferOutcome {
     Arrives,
-    /// The stream breaks, or the receiver refuses it.
+    /// The stream breaks, or the receiver rejects the snapshot.
     Fails,
-    /// It is staged and reported, and the receiver dies before Raft hears of it.
+    /// The snapshot is stored and reported as sent, but the receiver crashes before passing it to
+    /// Raft.
     ReceiverCrashes,
-    /// The driver is too busy to create the snapshot.
+    /// The sending node is too busy to create the snapshot.
     DriverBusy,
 }
 
 /// Creates a three-replica cluster that stops waiting for a follower after `silent_ticks`.
-fn room(silent_ticks: u64) -> TestCluster {
+fn three_node_cluster(silent_ticks: u64) -> TestCluster {
     let group_of = |peer| {
         let mut config = config(peer, &[1, 2, 3]);
         config.limits.silent_ticks = silent_ticks;
@@ -29,13 +30,13 @@ fn room(silent_ticks: u64) -> TestCluster {
 
 impl TestCluster {
     /// Performs the pending snapshot actions and returns their count.
-    fn run_snapshot_actions(&mut self, mut fate: impl FnMut() -> TransferOutcome) -> usize {
+    fn run_snapshot_actions(&mut self, mut outcome: impl FnMut() -> TransferOutcome) -> usize {
         let is_ours = |event: &mut (usize, Action)| matches!(event.1, Action::Snapshot(_));
         let asked: Vec<_> = self.events.extract_if(.., is_ours).collect();
         let count = asked.len();
         for (k, action) in asked {
             if let Action::Snapshot(action) = action {
-                self.run_snapshot_action(k, action, &mut fate);
+                self.run_snapshot_action(k, action, &mut outcome);
             }
         }
         count
@@ -45,31 +46,31 @@ impl TestCluster {
         &mut self,
         k: usize,
         action: SnapshotAction,
-        fate: &mut impl FnMut() -> TransferOutcome,
+        outcome: &mut impl FnMut() -> TransferOutcome,
     ) {
         match action {
             SnapshotAction::Make { to } => {
                 let status = self.groups[k].status();
-                let log = self.groups[k].raw.store();
-                let made = (fate() != TransferOutcome::DriverBusy).then(|| SnapshotMeta {
+                let log = self.groups[k].raw_node.store();
+                let made = (outcome() != TransferOutcome::DriverBusy).then(|| SnapshotMeta {
                     id: status.applied * 100 + to,
                     index: status.applied,
                     term: log.term_of(status.applied).expect("it is applied"),
                     members: status.members,
                     body_bytes: 0,
                 });
-                let input = SnapshotInput::Made { to, made };
+                let input = SnapshotInput::Made { to, snapshot: made };
                 self.handle(k, Input::Snapshot(input));
             }
             SnapshotAction::Send { to, id, message } => {
-                let fate = fate();
+                let outcome = outcome();
                 let receiver = to as usize - 1;
-                if fate == TransferOutcome::Arrives && self.dropping_inbound != Some(receiver) {
+                if outcome == TransferOutcome::Arrives && self.dropping_inbound != Some(receiver) {
                     let input = SnapshotInput::Staged(*message);
                     self.handle(receiver, Input::Snapshot(input));
                 }
                 let staged =
-                    fate != TransferOutcome::Fails && self.dropping_inbound != Some(receiver);
+                    outcome != TransferOutcome::Fails && self.dropping_inbound != Some(receiver);
                 let input = SnapshotInput::Sent { to, id, staged };
                 self.handle(k, Input::Snapshot(input));
             }
@@ -82,7 +83,7 @@ impl TestCluster {
     }
 
     /// Commits ten entries without peer 3, then truncates them.
-    fn leave_behind(&mut self) {
+    fn truncate_past_third_peer(&mut self) {
         self.dropping_inbound = Some(2);
         for ticket in 0..10 {
             self.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
@@ -97,40 +98,40 @@ impl TestCluster {
 
 #[test]
 fn follower_behind_truncation_catches_up_by_snapshot() {
-    let mut room = room(0);
-    room.dropping_inbound = Some(2);
-    room.tick(12);
-    room.leave_behind();
-    let seen = |room: &TestCluster| room.groups[0].status().peers[1].clone();
-    room.tick(4);
-    assert!(seen(&room).needs_snapshot);
+    let mut cluster = three_node_cluster(0);
+    cluster.dropping_inbound = Some(2);
+    cluster.tick(12);
+    cluster.truncate_past_third_peer();
+    let seen = |cluster: &TestCluster| cluster.groups[0].status().peers[1].clone();
+    cluster.tick(4);
+    assert!(seen(&cluster).needs_snapshot);
     let mut carried = 0;
     for _ in 0..40 {
-        room.tick(1);
-        carried += room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.tick(1);
+        carried += cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(carried, 3, "made, sent, installed; once each");
-    assert_eq!(room.groups[2].status().applied, 11);
-    assert_eq!(room.groups[2].truncated().0, 11);
-    room.groups[0].config.limits.silent_ticks = 100;
+    assert_eq!(cluster.groups[2].status().applied, 11);
+    assert_eq!(cluster.groups[2].truncated().0, 11);
+    cluster.groups[0].config.limits.silent_ticks = 100;
     let (upto, over_budget) = (11, false);
-    room.handle(0, Input::Truncate { upto, over_budget });
-    let peer = seen(&room);
+    cluster.handle(0, Input::Truncate { upto, over_budget });
+    let peer = seen(&cluster);
     assert!(!peer.needs_snapshot && peer.matched == 11, "{peer:?}");
     // The follower now replicates normally.
-    room.dropping_inbound = Some(1);
-    room.handle(0, Input::Propose(vec![proposal(50, 10)]));
-    room.tick(4);
-    assert!(room.committed(50));
-    assert_eq!(room.groups[2].status().applied, 12);
+    cluster.dropping_inbound = Some(1);
+    cluster.handle(0, Input::Propose(vec![proposal(50, 10)]));
+    cluster.tick(4);
+    assert!(cluster.committed(50));
+    assert_eq!(cluster.groups[2].status().applied, 12);
 }
 
 #[test]
 fn failed_snapshot_transfer_is_retried() {
     for seed in 1..200_u64 {
-        let mut room = room(0);
-        room.tick(12);
-        room.leave_behind();
+        let mut cluster = three_node_cluster(0);
+        cluster.tick(12);
+        cluster.truncate_past_third_peer();
         let mut random = seed;
         let mut draw = move |below: u64| {
             random = random
@@ -140,12 +141,12 @@ fn failed_snapshot_transfer_is_retried() {
         };
         let bad_until = 200;
         let mut ticks = 0;
-        while room.groups[2].status().applied < 11 {
+        while cluster.groups[2].status().applied < 11 {
             assert!(ticks < 3_000, "seed {seed}: paused for ever");
             ticks += 1;
-            room.tick(1);
+            cluster.tick(1);
             let luck = ticks > bad_until;
-            room.run_snapshot_actions(|| match draw(4) {
+            cluster.run_snapshot_actions(|| match draw(4) {
                 _ if luck => TransferOutcome::Arrives,
                 0 => TransferOutcome::Fails,
                 1 => TransferOutcome::ReceiverCrashes,
@@ -153,61 +154,65 @@ fn failed_snapshot_transfer_is_retried() {
                 _ => TransferOutcome::Arrives,
             });
             if !luck && draw(40) == 0 {
-                room.dropping_inbound = [None, Some(2)][draw(2) as usize];
+                cluster.dropping_inbound = [None, Some(2)][draw(2) as usize];
             } else if luck {
-                room.dropping_inbound = None;
+                cluster.dropping_inbound = None;
             }
         }
     }
 }
 
 /// Runs the cluster until peer 3 starts installing a snapshot.
-fn installing(room: &mut TestCluster) -> SnapshotMeta {
-    room.tick(12);
-    room.leave_behind();
+fn run_until_installing(cluster: &mut TestCluster) -> SnapshotMeta {
+    cluster.tick(12);
+    cluster.truncate_past_third_peer();
     for _ in 0..40 {
-        room.tick(1);
+        cluster.tick(1);
         let install = |event: &mut (usize, Action)| {
             matches!(event.1, Action::Snapshot(SnapshotAction::Install(_)))
         };
-        let install = room.events.extract_if(.., install).next();
+        let install = cluster.events.extract_if(.., install).next();
         if let Some((2, Action::Snapshot(SnapshotAction::Install(made)))) = install {
             return made;
         }
-        room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     panic!("no snapshot is installed");
 }
 
 #[test]
 fn no_writes_acks_or_campaigns_during_install() {
-    let mut room = room(0);
-    let made = installing(&mut room);
-    let matched = |room: &TestCluster| room.groups[0].status().peers[1].matched;
-    assert!(matched(&room) < made.index, "nothing is acknowledged yet");
-    room.handle(0, Input::Propose(vec![proposal(60, 10)]));
+    let mut cluster = three_node_cluster(0);
+    let made = run_until_installing(&mut cluster);
+    let matched = |cluster: &TestCluster| cluster.groups[0].status().peers[1].matched;
+    assert!(
+        matched(&cluster) < made.index,
+        "nothing is acknowledged yet"
+    );
+    cluster.handle(0, Input::Propose(vec![proposal(60, 10)]));
     // Even with no messages, a replica installing a snapshot neither campaigns nor reports a hung
     // disk.
     for _ in 0..1_000 {
-        room.groups[2].handle(Input::Tick);
-        let actions = room.groups[2].drain();
+        cluster.groups[2].handle(Input::Tick);
+        let actions = cluster.groups[2].drain();
         let quiet = |action: &Action| !matches!(action, Action::Write(_) | Action::Abort { .. });
         assert!(actions.iter().all(quiet), "{actions:?}");
-        assert_eq!(room.groups[2].role(), Role::Follower);
+        assert_eq!(cluster.groups[2].role(), Role::Follower);
     }
     let mut now = Message {
         from: 1,
         to: 3,
-        term: room.groups[2].term(),
+        term: cluster.groups[2].term(),
         ..Message::default()
     };
     now.set_msg_type(MessageType::MsgTimeoutNow);
-    room.handle(2, Input::Step(now));
-    assert_eq!(room.groups[2].role(), Role::Follower);
-    // Installed: the log begins at the snapshot in the first write, the entries follow.
+    cluster.handle(2, Input::Step(now));
+    assert_eq!(cluster.groups[2].role(), Role::Follower);
+    // After installation, the first write resets the log to the snapshot, and later writes append
+    // the entries.
     let index = made.index;
-    room.groups[2].handle(Input::Snapshot(SnapshotInput::Installed { index }));
-    let writes: Vec<_> = room.groups[2]
+    cluster.groups[2].handle(Input::Snapshot(SnapshotInput::Installed { index }));
+    let writes: Vec<_> = cluster.groups[2]
         .drain()
         .into_iter()
         .filter_map(|action| match action {
@@ -218,91 +223,91 @@ fn no_writes_acks_or_campaigns_during_install() {
     assert_eq!(writes[0].reset, Some((made.index, made.term)));
     assert!(writes[1..].iter().all(|task| task.reset.is_none()));
     for task in writes {
-        room.act(2, Action::Write(task));
+        cluster.perform_action(2, Action::Write(task));
     }
-    room.tick(10);
-    assert_eq!(room.groups[2].status().applied, 12);
-    assert_eq!(matched(&room), 12);
+    cluster.tick(10);
+    assert_eq!(cluster.groups[2].status().applied, 12);
+    assert_eq!(matched(&cluster), 12);
 }
 
 #[test]
 fn a_snapshot_that_comes_too_late_is_discarded() {
-    let mut room = room(0);
-    room.tick(12);
-    room.leave_behind();
+    let mut cluster = three_node_cluster(0);
+    cluster.tick(12);
+    cluster.truncate_past_third_peer();
     let mut late = None;
     for _ in 0..60 {
-        room.tick(1);
+        cluster.tick(1);
         let send = |event: &mut (usize, Action)| {
             matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
         };
-        let sent = room.events.extract_if(.., send).next();
+        let sent = cluster.events.extract_if(.., send).next();
         if let Some((k, Action::Snapshot(action))) = sent {
             if let SnapshotAction::Send { message, .. } = &action {
                 late = Some(message.clone());
             }
-            room.run_snapshot_action(k, action, &mut || TransferOutcome::Arrives);
+            cluster.run_snapshot_action(k, action, &mut || TransferOutcome::Arrives);
         }
-        room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
-    assert_eq!(room.groups[2].status().applied, 11);
+    assert_eq!(cluster.groups[2].status().applied, 11);
     let message = *late.expect("one was sent");
-    room.handle(2, Input::Snapshot(SnapshotInput::Staged(message)));
+    cluster.handle(2, Input::Snapshot(SnapshotInput::Staged(message)));
     let discarded = |event: &(usize, Action)| {
         matches!(event, (2, Action::Snapshot(SnapshotAction::Discard { .. })))
     };
-    assert!(room.events.iter().any(discarded));
-    assert_eq!(room.groups[2].status().applied, 11);
+    assert!(cluster.events.iter().any(discarded));
+    assert_eq!(cluster.groups[2].status().applied, 11);
 }
 
 #[test]
 fn unstaged_snapshot_message_is_ignored() {
-    let mut room = room(0);
-    room.tick(12);
+    let mut cluster = three_node_cluster(0);
+    cluster.tick(12);
     let mut message = Message {
         from: 1,
         to: 2,
-        term: room.groups[0].term(),
+        term: cluster.groups[0].term(),
         ..Message::default()
     };
     message.set_msg_type(MessageType::MsgSnapshot);
     let made = SnapshotMeta {
         id: 1,
         index: 500,
-        term: room.groups[0].term(),
+        term: cluster.groups[0].term(),
         members: members(&[1, 2, 3]),
         body_bytes: 0,
     };
     let manifest = crate::wire::snapshot::manifest(&made);
     message.set_snapshot(crate::wire::snapshot::to_raft(&manifest));
-    room.handle(1, Input::Step(message));
-    assert_eq!(room.groups[1].status().last, 1);
+    cluster.handle(1, Input::Step(message));
+    assert_eq!(cluster.groups[1].status().last, 1);
 }
 
 #[test]
 fn inflight_snapshot_holds_truncation_and_throttles_mail() {
-    let mut room = room(0);
-    room.tick(12);
-    room.leave_behind();
+    let mut cluster = three_node_cluster(0);
+    cluster.tick(12);
+    cluster.truncate_past_third_peer();
     let mut sent = None;
     while sent.is_none() {
-        room.tick(1);
+        cluster.tick(1);
         let send = |event: &mut (usize, Action)| {
             matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
         };
-        sent = room.events.extract_if(.., send).next();
+        sent = cluster.events.extract_if(.., send).next();
         if sent.is_none() {
-            room.run_snapshot_actions(|| TransferOutcome::Arrives);
+            cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
         }
     }
     // Over the disk budget and with no snapshot progress, new mail is rejected as busy but a settle
     // is accepted.
-    let truncate = |room: &mut TestCluster| {
-        let (upto, over_budget) = (room.groups[0].status().applied, true);
-        room.handle(0, Input::Truncate { upto, over_budget });
+    let truncate = |cluster: &mut TestCluster| {
+        let (upto, over_budget) = (cluster.groups[0].status().applied, true);
+        cluster.handle(0, Input::Truncate { upto, over_budget });
     };
-    truncate(&mut room);
-    room.handle(0, Input::Propose(vec![proposal(70, 10)]));
+    truncate(&mut cluster);
+    cluster.handle(0, Input::Propose(vec![proposal(70, 10)]));
     let busy = |event: &(usize, Action)| {
         matches!(
             event.1,
@@ -312,66 +317,69 @@ fn inflight_snapshot_holds_truncation_and_throttles_mail() {
             }
         )
     };
-    assert!(room.events.iter().any(busy));
+    assert!(cluster.events.iter().any(busy));
     let urgent = Proposal {
         urgent: true,
         ..proposal(71, 10)
     };
-    room.handle(0, Input::Propose(vec![urgent]));
-    assert!(room.committed(71));
+    cluster.handle(0, Input::Propose(vec![urgent]));
+    assert!(cluster.committed(71));
     let octets = 1000;
-    room.handle(0, Input::Snapshot(SnapshotInput::Progress { octets }));
-    room.handle(0, Input::Propose(vec![proposal(72, 10)]));
-    assert!(room.committed(72), "half of what left may come");
-    truncate(&mut room);
+    cluster.handle(
+        0,
+        Input::Snapshot(SnapshotInput::Progress { bytes: octets }),
+    );
+    cluster.handle(0, Input::Propose(vec![proposal(72, 10)]));
+    assert!(cluster.committed(72), "half of what left may come");
+    truncate(&mut cluster);
     assert_eq!(
-        room.groups[0].status().first,
+        cluster.groups[0].status().first,
         12,
         "what follows the snapshot is kept until it has arrived"
     );
     let Some((k, Action::Snapshot(send))) = sent else {
         panic!("it was sent");
     };
-    room.run_snapshot_action(k, send, &mut || TransferOutcome::Arrives);
+    cluster.run_snapshot_action(k, send, &mut || TransferOutcome::Arrives);
     for _ in 0..20 {
-        room.tick(1);
-        room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.tick(1);
+        cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
-    assert_eq!(room.groups[2].status().applied, 13);
-    truncate(&mut room);
-    assert_eq!(room.groups[0].status().first, 14);
+    assert_eq!(cluster.groups[2].status().applied, 13);
+    truncate(&mut cluster);
+    assert_eq!(cluster.groups[0].status().first, 14);
 }
 
 #[test]
 fn a_leader_that_steps_down_drops_its_snapshots() {
-    let mut room = room(0);
-    room.tick(12);
-    room.leave_behind();
+    let mut cluster = three_node_cluster(0);
+    cluster.tick(12);
+    cluster.truncate_past_third_peer();
     for _ in 0..20 {
-        room.tick(1);
+        cluster.tick(1);
         let sent = |event: &(usize, Action)| {
             matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
         };
-        if room.events.iter().any(sent) {
+        if cluster.events.iter().any(sent) {
             break;
         }
-        let making: BTreeMap<_, _> = room.groups[0]
+        let making: BTreeMap<_, _> = cluster.groups[0]
             .status()
             .peers
             .iter()
             .map(|p| (p.peer, p.snapshot))
             .collect();
         assert_eq!(making[&3], None);
-        room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
-    assert!(room.groups[0].status().peers[1].snapshot.is_some());
-    room.handle(0, Input::TransferLeader { to: Some(2) });
-    room.tick(5);
-    assert_ne!(room.leader(), Some(0));
+    assert!(cluster.groups[0].status().peers[1].snapshot.is_some());
+    cluster.handle(0, Input::TransferLeader { to: Some(2) });
+    cluster.tick(5);
+    assert_ne!(cluster.leader(), Some(0));
     let dropped = |event: &(usize, Action)| {
         matches!(event, (0, Action::Snapshot(SnapshotAction::Drop { .. })))
     };
-    assert!(room.events.iter().any(dropped));
+    assert!(cluster.events.iter().any(dropped));
 }
 
 #[test]
@@ -381,82 +389,86 @@ fn new_replica_takes_membership_from_snapshot() {
         .collect();
     // The new replica starts with the group's initial membership.
     groups.push(group(config(4, &[1, 2, 3]), 1 << 20));
-    let mut room = TestCluster::new(groups);
-    room.dead = Some(3);
-    room.tick(12);
+    let mut cluster = TestCluster::new(groups);
+    cluster.crashed = Some(3);
+    cluster.tick(12);
     for ticket in 0..10 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
-    let (upto, over_budget) = (room.groups[0].status().applied, false);
-    room.tick(4);
-    room.handle(0, Input::Truncate { upto, over_budget });
-    assert_eq!(room.groups[0].truncated().0, upto, "nothing is kept for it");
-    room.dead = None;
+    let (upto, over_budget) = (cluster.groups[0].status().applied, false);
+    cluster.tick(4);
+    cluster.handle(0, Input::Truncate { upto, over_budget });
+    assert_eq!(
+        cluster.groups[0].truncated().0,
+        upto,
+        "nothing is kept for it"
+    );
+    cluster.crashed = None;
     for k in 0..4 {
-        let plan = Plan {
+        let plan = MembershipPlan {
             version: 1,
             voters: [1, 2, 4].into(),
             leader: 1,
         };
-        room.handle(k, Input::Plan(plan));
+        cluster.handle(k, Input::Plan(plan));
     }
     let mut carried = 0;
     for _ in 0..400 {
-        room.tick(1);
-        carried += room.run_snapshot_actions(|| TransferOutcome::Arrives);
+        cluster.tick(1);
+        carried += cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert!(carried >= 3, "made, sent, installed: {carried}");
     assert!(
-        room.groups[3].truncated().0 > upto,
+        cluster.groups[3].truncated().0 > upto,
         "it began at a snapshot"
     );
     for k in [0, 1, 3] {
-        let voters: BTreeSet<u64> = room.groups[k].members().voters.iter().copied().collect();
+        let voters: BTreeSet<u64> = cluster.groups[k].members().voters.iter().copied().collect();
         assert_eq!(voters, BTreeSet::from([1, 2, 4]), "{k}");
     }
     // The new replica counts towards the quorum.
-    room.dropping_inbound = Some(1);
-    room.handle(0, Input::Propose(vec![proposal(50, 10)]));
-    room.tick(4);
-    assert!(room.committed(50));
+    cluster.dropping_inbound = Some(1);
+    cluster.handle(0, Input::Propose(vec![proposal(50, 10)]));
+    cluster.tick(4);
+    assert!(cluster.committed(50));
 }
 
 #[test]
 fn stop_or_follower_removal_drops_snapshots() {
     for leaves in [false, true] {
-        let mut room = room(0);
-        room.dropping_inbound = Some(2);
-        room.tick(12);
-        room.leave_behind();
-        let dropped = |room: &TestCluster| {
+        let mut cluster = three_node_cluster(0);
+        cluster.dropping_inbound = Some(2);
+        cluster.tick(12);
+        cluster.truncate_past_third_peer();
+        let dropped = |cluster: &TestCluster| {
             let is = |event: &(usize, Action)| {
                 matches!(event, (0, Action::Snapshot(SnapshotAction::Drop { .. })))
             };
-            room.events.iter().any(is)
+            cluster.events.iter().any(is)
         };
         let mut made = 0;
         for _ in 0..8 {
-            room.tick(1);
+            cluster.tick(1);
             if made == 0 {
-                made = room.run_snapshot_actions(|| TransferOutcome::Arrives);
+                made = cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
             }
         }
         assert_eq!(made, 1, "made, and now on its way or offered");
-        assert!(!dropped(&room));
+        assert!(!dropped(&cluster));
         match leaves {
-            false => room.handle(0, Input::Stop),
+            false => cluster.handle(0, Input::Stop),
             true => {
-                let plan = Plan {
+                let plan = MembershipPlan {
                     version: 1,
                     voters: [1, 2].into(),
                     leader: 1,
                 };
-                room.handle(0, Input::Plan(plan));
-                room.tick(100);
-                assert!(!room.groups[0].members().voters.contains(&3));
+                cluster.handle(0, Input::Plan(plan));
+                cluster.tick(100);
+                assert!(!cluster.groups[0].members().voters.contains(&3));
             }
         }
-        assert!(dropped(&room), "leaves: {leaves}");
+        assert!(dropped(&cluster), "leaves: {leaves}");
     }
 }
 
@@ -464,16 +476,16 @@ fn stop_or_follower_removal_drops_snapshots() {
 /// not stopped.
 #[test]
 fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
-    let mut room = room(0);
-    let made = installing(&mut room);
-    let truncate = |room: &mut TestCluster| {
-        let (upto, over_budget) = (room.groups[0].status().applied, true);
-        room.handle(0, Input::Truncate { upto, over_budget });
+    let mut cluster = three_node_cluster(0);
+    let made = run_until_installing(&mut cluster);
+    let truncate = |cluster: &mut TestCluster| {
+        let (upto, over_budget) = (cluster.groups[0].status().applied, true);
+        cluster.handle(0, Input::Truncate { upto, over_budget });
     };
     // The follower responds, so it must not count as silent.
-    room.groups[0].config.limits.silent_ticks = 1_000;
-    truncate(&mut room);
-    let busy = |room: &TestCluster| {
+    cluster.groups[0].config.limits.silent_ticks = 1_000;
+    truncate(&mut cluster);
+    let busy = |cluster: &TestCluster| {
         let is = |event: &&(usize, Action)| {
             matches!(
                 event.1,
@@ -483,26 +495,30 @@ fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
                 }
             )
         };
-        room.events.iter().filter(is).count()
+        cluster.events.iter().filter(is).count()
     };
     for ticket in 100..200 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
-        if busy(&room) > 0 {
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
+        if busy(&cluster) > 0 {
             break;
         }
     }
-    assert_eq!(busy(&room), 1, "there is an end of what may come at once");
-    room.tick(1);
-    room.handle(0, Input::Propose(vec![proposal(300, 10)]));
-    assert_eq!(busy(&room), 1, "a little may come with each tick");
-    // Installed and matched: nothing holds mail up any more.
+    assert_eq!(
+        busy(&cluster),
+        1,
+        "there is an end of what may come at once"
+    );
+    cluster.tick(1);
+    cluster.handle(0, Input::Propose(vec![proposal(300, 10)]));
+    assert_eq!(busy(&cluster), 1, "a little may come with each tick");
+    // Once the follower has installed the snapshot and caught up, mail is no longer throttled.
     let index = made.index;
-    room.handle(2, Input::Snapshot(SnapshotInput::Installed { index }));
-    room.tick(20);
-    let last = room.groups[0].status();
+    cluster.handle(2, Input::Snapshot(SnapshotInput::Installed { index }));
+    cluster.tick(20);
+    let last = cluster.groups[0].status();
     assert_eq!(last.peers[1].matched, last.last, "{last:?}");
     for ticket in 400..500 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
+        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
     }
-    assert_eq!(busy(&room), 1);
+    assert_eq!(busy(&cluster), 1);
 }

@@ -13,21 +13,21 @@ fn members(voters: &[u64], learners: &[u64], outgoing: &[u64]) -> Membership {
     }
 }
 
-fn plan(voters: &[u64]) -> Plan {
-    Plan {
+fn plan(voters: &[u64]) -> MembershipPlan {
+    MembershipPlan {
         version: 1,
         voters: voters.iter().copied().collect(),
         leader: 0,
     }
 }
 
-fn step(own: u64, members: &Membership, plan: &Plan) -> Option<MembershipStep> {
-    let sight = PeerView {
+fn step(own: u64, members: &Membership, plan: &MembershipPlan) -> Option<MembershipStep> {
+    let peers = PeerView {
         own,
         ready: &|_| true,
         alive: &|_| true,
     };
-    next_step(members, Some(plan), &sight)
+    next_step(members, Some(plan), &peers)
 }
 
 #[test]
@@ -64,7 +64,8 @@ fn outgoing_leader_transfers_instead_of_removing_itself() {
         ask(1, &members(&[1, 2, 3], &[4], &[])),
         Some(MembershipStep::Lead(2))
     );
-    // Elected in the joint configuration that another began.
+    // The outgoing replica also transfers leadership if it is elected during a joint configuration
+    // that another leader started.
     assert_eq!(
         ask(1, &members(&[2, 3, 4], &[], &[1, 2, 3])),
         Some(MembershipStep::Lead(2))
@@ -77,12 +78,12 @@ fn outgoing_leader_transfers_instead_of_removing_itself() {
 fn outgoing_leader_does_not_wait_for_lost_successor() {
     let wanted = plan(&[2, 5, 7]);
     let ask = |own, members: &Membership| {
-        let sight = PeerView {
+        let peers = PeerView {
             own,
             ready: &|_| true,
             alive: &|peer| peer != 2,
         };
-        next_step(members, Some(&wanted), &sight)
+        next_step(members, Some(&wanted), &peers)
     };
     let swap = |promote: &[u64], demote: &[u64]| {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
@@ -93,14 +94,14 @@ fn outgoing_leader_does_not_wait_for_lost_successor() {
     let all = members(&[1, 2, 3, 5, 7], &[], &[]);
     assert_eq!(ask(3, &all), Some(MembershipStep::Lead(5)));
     assert_eq!(ask(5, &all), swap(&[], &[1, 3]));
-    // Without anybody to promote there is nothing to do but to wait.
-    let sight = PeerView {
+    // With no live successor and no learner to promote, the leader must wait.
+    let peers = PeerView {
         own: 1,
         ready: &|_| true,
         alive: &|peer| peer == 1,
     };
     let last = members(&[1, 2], &[], &[]);
-    assert_eq!(next_step(&last, Some(&plan(&[2])), &sight), None);
+    assert_eq!(next_step(&last, Some(&plan(&[2])), &peers), None);
 }
 
 #[test]
@@ -126,12 +127,12 @@ fn swap_requires_ready_learner_and_live_majority() {
     let now = members(&[1, 2, 3], &[4], &[]);
     let ask = |ready: bool, alive: &dyn Fn(u64) -> bool| {
         let ready = move |_| ready;
-        let sight = PeerView {
+        let peers = PeerView {
             own: 1,
             ready: &ready,
             alive,
         };
-        next_step(&now, Some(&plan(&[1, 3, 4])), &sight)
+        next_step(&now, Some(&plan(&[1, 3, 4])), &peers)
     };
     assert_eq!(ask(false, &|_| true), None);
     assert!(
@@ -141,8 +142,8 @@ fn swap_requires_ready_learner_and_live_majority() {
     assert_eq!(ask(true, &|peer| peer == 1 || peer == 2), None);
 }
 
-/// Peers 1 to `count`, of which the first three are the group.
-fn room(count: u64) -> TestCluster {
+/// Creates a cluster of peers 1 to `count`. The first three are the initial voters.
+fn cluster_with_peers(count: u64) -> TestCluster {
     TestCluster::new(
         (1..=count)
             .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
@@ -150,14 +151,14 @@ fn room(count: u64) -> TestCluster {
     )
 }
 
-fn send_plan(room: &mut TestCluster, plan: &Plan) {
-    for k in 0..room.groups.len() {
-        room.handle(k, Input::Plan(plan.clone()));
+fn send_plan(cluster: &mut TestCluster, plan: &MembershipPlan) {
+    for k in 0..cluster.groups.len() {
+        cluster.handle(k, Input::Plan(plan.clone()));
     }
 }
 
-fn has_converged(room: &TestCluster, voters: &[u64]) -> bool {
-    let leader = room.leader().map(|k| &room.groups[k]);
+fn has_converged(cluster: &TestCluster, voters: &[u64]) -> bool {
+    let leader = cluster.leader().map(|k| &cluster.groups[k]);
     leader.is_some_and(|leader| {
         let mut now = leader.members().clone();
         now.voters.sort_unstable();
@@ -167,92 +168,97 @@ fn has_converged(room: &TestCluster, voters: &[u64]) -> bool {
 
 #[test]
 fn replacing_all_replicas_keeps_committed_entries() {
-    let mut room = room(6);
-    room.tick(12);
-    room.handle(
+    let mut cluster = cluster_with_peers(6);
+    cluster.tick(12);
+    cluster.handle(
         0,
         Input::Propose(vec![super::super::tests::proposal(7, 10)]),
     );
     for (version, voters) in [(1, [2, 3, 4]), (2, [3, 4, 5]), (3, [4, 5, 6])] {
-        let plan = Plan {
+        let plan = MembershipPlan {
             version,
             ..plan(&voters)
         };
-        send_plan(&mut room, &plan);
-        room.tick(150);
+        send_plan(&mut cluster, &plan);
+        cluster.tick(150);
         assert!(
-            has_converged(&room, &voters),
+            has_converged(&cluster, &voters),
             "{version}: {:?}",
-            room.leader().map(|k| room.groups[k].members())
+            cluster.leader().map(|k| cluster.groups[k].members())
         );
     }
-    let leader = room.leader().expect("somebody leads");
+    let leader = cluster.leader().expect("somebody leads");
     assert!(leader >= 3, "one of the new ones leads");
-    assert!(room.committed(7));
-    assert!(room.groups[5].status().applied >= 2, "the new ones have it");
+    assert!(cluster.committed(7));
+    assert!(
+        cluster.groups[5].status().applied >= 2,
+        "the new ones have it"
+    );
 }
 
 #[test]
 fn older_plan_is_ignored() {
-    let mut room = room(4);
-    room.tick(12);
-    let newer = Plan {
+    let mut cluster = cluster_with_peers(4);
+    cluster.tick(12);
+    let newer = MembershipPlan {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    send_plan(&mut room, &newer);
-    send_plan(&mut room, &plan(&[1, 2, 3]));
-    room.tick(120);
-    assert!(has_converged(&room, &[1, 2, 4]));
+    send_plan(&mut cluster, &newer);
+    send_plan(&mut cluster, &plan(&[1, 2, 3]));
+    cluster.tick(120);
+    assert!(has_converged(&cluster, &[1, 2, 4]));
 }
 
 /// A partitioned control group leader may report a replica as removed while its shard leader has
 /// added it back. Destroying it could leave committed entries on a single disk.
 #[test]
 fn only_current_members_are_needed() {
-    let mut room = room(4);
-    room.tick(12);
-    let there = Plan {
+    let mut cluster = cluster_with_peers(4);
+    cluster.tick(12);
+    let there = MembershipPlan {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    send_plan(&mut room, &there);
-    room.tick(150);
-    assert!(has_converged(&room, &[1, 2, 4]));
-    let needed =
-        |room: &TestCluster| -> Vec<bool> { room.groups.iter().map(Group::is_needed).collect() };
-    assert_eq!(needed(&room), [true, true, false, true]);
-    let back = Plan {
+    send_plan(&mut cluster, &there);
+    cluster.tick(150);
+    assert!(has_converged(&cluster, &[1, 2, 4]));
+    let needed = |cluster: &TestCluster| -> Vec<bool> {
+        cluster.groups.iter().map(Group::is_needed).collect()
+    };
+    assert_eq!(needed(&cluster), [true, true, false, true]);
+    let back = MembershipPlan {
         version: 3,
         ..plan(&[1, 2, 3])
     };
-    send_plan(&mut room, &back);
-    room.tick(150);
-    assert!(has_converged(&room, &[1, 2, 3]));
-    assert_eq!(needed(&room), [true, true, true, false]);
+    send_plan(&mut cluster, &back);
+    cluster.tick(150);
+    assert!(has_converged(&cluster, &[1, 2, 3]));
+    assert_eq!(needed(&cluster), [true, true, true, false]);
 }
 
-/// etcd#12136, redpanda#6798: stuck in a joint configuration when its leader died there.
+/// A group must not get stuck in a joint configuration when its leader crashes during the change
+/// (etcd#12136, redpanda#6798).
 #[test]
 fn new_leader_completes_interrupted_membership_change() {
     for died_after in 0..120 {
-        let mut room = room(4);
-        room.tick(12);
-        send_plan(&mut room, &plan(&[1, 2, 4]));
-        room.tick(died_after);
-        let Some(leader) = room.leader() else {
+        let mut cluster = cluster_with_peers(4);
+        cluster.tick(12);
+        send_plan(&mut cluster, &plan(&[1, 2, 4]));
+        cluster.tick(died_after);
+        let Some(leader) = cluster.leader() else {
             continue;
         };
-        // It hears nothing and says nothing any more.
-        room.dead = Some(leader);
-        room.tick(200);
+        // Crash the leader, so that it neither sends nor receives messages.
+        cluster.crashed = Some(leader);
+        cluster.tick(200);
         let living = (0..4).filter(|k| *k != leader);
         let leads = living
             .clone()
-            .find(|k| room.groups[*k].role() == Role::Leader);
+            .find(|k| cluster.groups[*k].role() == Role::Leader);
         let leads =
             leads.unwrap_or_else(|| panic!("nobody leads when {leader} died after {died_after}"));
-        let now = room.groups[leads].members().clone();
+        let now = cluster.groups[leads].members().clone();
         assert!(now.voters_outgoing.is_empty(), "{died_after}: {now:?}");
         assert!(
             now.voters.contains(&4) && !now.voters.contains(&3),
@@ -263,31 +269,31 @@ fn new_leader_completes_interrupted_membership_change() {
 
 #[test]
 fn preferred_leader_takes_over_after_delay() {
-    let mut room = room(3);
-    room.tick(12);
-    assert_eq!(room.leader(), Some(0));
-    let preferred = Plan {
+    let mut cluster = cluster_with_peers(3);
+    cluster.tick(12);
+    assert_eq!(cluster.leader(), Some(0));
+    let preferred = MembershipPlan {
         leader: 3,
         ..plan(&[1, 2, 3])
     };
-    send_plan(&mut room, &preferred);
-    room.tick(50);
-    assert_eq!(room.leader(), Some(0), "not at once");
-    room.tick(80);
-    assert_eq!(room.leader(), Some(2));
-    room.handle(
+    send_plan(&mut cluster, &preferred);
+    cluster.tick(50);
+    assert_eq!(cluster.leader(), Some(0), "not at once");
+    cluster.tick(80);
+    assert_eq!(cluster.leader(), Some(2));
+    cluster.handle(
         2,
         Input::PeerFull {
             peer: 3,
             full: true,
         },
     );
-    room.tick(60);
+    cluster.tick(60);
     assert_ne!(
-        room.leader(),
+        cluster.leader(),
         Some(2),
         "a full disk does not lead while others can"
     );
-    room.tick(300);
-    assert_ne!(room.leader(), Some(2));
+    cluster.tick(300);
+    assert_ne!(cluster.leader(), Some(2));
 }

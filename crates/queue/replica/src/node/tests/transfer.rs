@@ -2,17 +2,17 @@
 
 use super::*;
 
-/// Raft forgets who is active at each check of its quorum, and responses to heartbeats may come
-/// some ticks later.
+/// Raft clears its record of active peers at each quorum check, and heartbeat responses may arrive
+/// several ticks later. A leadership transfer must work in between.
 #[test]
-fn a_leader_hands_over_at_any_tick_while_responses_are_late() {
+fn leadership_transfer_works_despite_late_heartbeat_responses() {
     for ticks in 0..24 {
-        let mut room = TestCluster::of_three();
-        room.tick(12 + ticks);
-        room.dropping_inbound = Some(0);
-        room.tick(2);
-        room.dropping_inbound = None;
-        room.handle(0, Input::TransferLeader { to: None });
-        assert_eq!(room.leader(), Some(1), "after {ticks} ticks");
+        let mut cluster = TestCluster::with_three_replicas();
+        cluster.tick(12 + ticks);
+        cluster.dropping_inbound = Some(0);
+        cluster.tick(2);
+        cluster.dropping_inbound = None;
+        cluster.handle(0, Input::TransferLeader { to: None });
+        assert_eq!(cluster.leader(), Some(1), "after {ticks} ticks");
     }
 }

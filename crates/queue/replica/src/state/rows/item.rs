@@ -1,4 +1,4 @@
-//! The rows of items and of their recipients.
+//! Binary encoding of the rows for queue items and their recipients.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use queue::{
 use super::*;
 
 fn recipient_dsn(from: &mut Reader<'_>) -> Option<RecipientDsn> {
-    let notify = option(from, |from| Notify::from_bits(from.byte()?))?;
+    let notify = read_option(from, |from| Notify::from_bits(from.byte()?))?;
     let original = from.str()?.to_owned();
     Some(RecipientDsn { notify, original })
 }
@@ -40,7 +40,7 @@ impl Row for Item {
             }
             ItemState::Settled => out.push(3),
         }
-        for n in [self.attempts, self.unreached, self.lost_attempts] {
+        for n in [self.attempts, self.unreached_attempts, self.lost_attempts] {
             put_number(out, u64::from(n));
         }
         match &self.pending_action {
@@ -71,11 +71,13 @@ impl Row for Item {
         let mut item = Item {
             destination: intern::destination(from.str()?),
             state: match from.byte()? {
-                0 => ItemState::Waiting { due: time(from)? },
+                0 => ItemState::Waiting {
+                    due: read_time(from)?,
+                },
                 1 => ItemState::Leased {
                     session: LeaseSessionId(from.number()?),
                     token: LeaseToken(from.number()?),
-                    deadline: time(from)?,
+                    deadline: read_time(from)?,
                 },
                 2 => ItemState::Held {
                     reason: from.text()?,
@@ -84,7 +86,7 @@ impl Row for Item {
                 _ => return None,
             },
             attempts: from.number_u32()?,
-            unreached: from.number_u32()?,
+            unreached_attempts: from.number_u32()?,
             lost_attempts: from.number_u32()?,
             pending_action: match from.byte()? {
                 0 => None,
@@ -97,14 +99,14 @@ impl Row for Item {
             recipients: from.number_u32()?,
             recipients_left: from.number_u32()?,
             notice_sent: from.flag()?,
-            timer: time(from)?,
+            timer: read_time(from)?,
             reason: from.text()?,
             owner: None,
             unreported: 0,
         };
         if !from.is_at_end() {
             let next = |from: &mut Reader<'_>| from.str().map(intern::text);
-            item.owner = option(from, |from| {
+            item.owner = read_option(from, |from| {
                 Some(Owner {
                     tenant: next(from)?,
                     class: next(from)?,
@@ -117,7 +119,7 @@ impl Row for Item {
         Some(item)
     }
 
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         64 + self.reason.len()
     }
 }
@@ -149,20 +151,20 @@ impl Row for Recipient {
             true => Some(RecipientResult::read(from)?),
             false => None,
         };
-        let (mut dsn, mut untold) = (None, None);
+        let (mut dsn, mut unreported_since) = (None, None);
         if !from.is_at_end() {
-            dsn = option(from, recipient_dsn)?.map(Arc::new);
-            untold = option(from, time)?;
+            dsn = read_option(from, recipient_dsn)?.map(Arc::new);
+            unreported_since = read_option(from, read_time)?;
         }
         Some(Recipient {
             address,
             result,
             dsn,
-            unreported_since: untold,
+            unreported_since,
         })
     }
 
-    fn weight(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         32 + self.address.len()
             + self
                 .result

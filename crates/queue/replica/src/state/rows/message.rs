@@ -1,4 +1,4 @@
-//! The row of a message.
+//! Binary encoding of message rows.
 
 use std::sync::Arc;
 
@@ -27,15 +27,15 @@ impl Row for Message {
         put_time(out, self.arrived);
         put_time(out, self.appended);
         put_time(out, self.expires);
-        out.push(u8::from(self.notice.is_some()));
-        put_time(out, self.notice.unwrap_or_default());
+        out.push(u8::from(self.delay_notice_at.is_some()));
+        put_time(out, self.delay_notice_at.unwrap_or_default());
         put_number(out, self.size);
         out.extend_from_slice(&self.digest.0);
         put_number(out, u64::from(self.header_size));
-        out.extend([self.eight_bit, self.smtputf8, self.is_report].map(u8::from));
+        out.extend([self.eight_bit, self.smtputf8, self.is_dsn].map(u8::from));
         put_extents(out, &self.body);
         put_number(out, u64::from(self.items_left));
-        put_ending(out, self.ending);
+        put_outcome(out, self.outcome);
         put_origin(out, &self.origin);
         put_text(out, &self.trace_context);
         if self.head.is_none() && self.dsn.is_none() && self.pending_dsn.is_none() {
@@ -53,18 +53,18 @@ impl Row for Message {
             });
             put_text(out, &dsn.envid);
         });
-        put_option(out, self.pending_dsn.as_ref(), |out, untold| {
-            put_number(out, u64::from(untold.recipients));
-            put_number(out, u64::from(untold.items));
-            put_time(out, untold.due);
+        put_option(out, self.pending_dsn.as_ref(), |out, pending_dsn| {
+            put_number(out, u64::from(pending_dsn.recipients));
+            put_number(out, u64::from(pending_dsn.items));
+            put_time(out, pending_dsn.due);
         });
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Message> {
         let (tenant, class) = (intern::text(from.str()?), intern::text(from.str()?));
         let (priority, return_path) = (from.byte()? as i8, from.text()?);
-        let (arrived, appended, expires) = (time(from)?, time(from)?, time(from)?);
-        let (noticed, notice) = (from.flag()?, time(from)?);
+        let (arrived, appended, expires) = (read_time(from)?, read_time(from)?, read_time(from)?);
+        let (noticed, notice) = (from.flag()?, read_time(from)?);
         let (size, digest, header_size) =
             (from.number()?, Digest(from.fixed()?), from.number_u32()?);
         let (eight_bit, smtputf8, is_report) = (from.flag()?, from.flag()?, from.flag()?);
@@ -76,41 +76,41 @@ impl Row for Message {
             arrived,
             appended,
             expires,
-            notice: noticed.then_some(notice),
+            delay_notice_at: noticed.then_some(notice),
             size,
             digest,
             header_size,
             eight_bit,
             smtputf8,
-            is_report,
-            body: extents(from)?,
+            is_dsn: is_report,
+            body: read_extents(from)?,
             items_left: from.number_u32()?,
-            ending: ending(from)?,
-            origin: Arc::new(origin(from)?),
+            outcome: read_outcome(from)?,
+            origin: Arc::new(read_origin(from)?),
             trace_context: from.text()?,
             head: None,
             dsn: None,
             pending_dsn: None,
         };
         if !from.is_at_end() {
-            message.head = option(from, |from| {
+            message.head = read_option(from, |from| {
                 let (size, digest) = (from.number_u32()?, Digest(from.fixed()?));
                 Some(HeadDigest { size, digest })
             })?;
-            message.dsn = option(from, message_dsn)?.map(Arc::new);
-            message.pending_dsn = option(from, |from| {
+            message.dsn = read_option(from, message_dsn)?.map(Arc::new);
+            message.pending_dsn = read_option(from, |from| {
                 Some(PendingDsn {
                     recipients: from.number_u32()?,
                     items: from.number_u32()?,
-                    due: time(from)?,
+                    due: read_time(from)?,
                 })
             })?;
         }
         Some(message)
     }
 
-    fn weight(&self) -> usize {
-        // The origin's ten strings cost their headers at least.
+    fn heap_bytes(&self) -> usize {
+        // The constant covers the fixed overhead of the origin's ten strings.
         400 + self.return_path.len()
             + self.origin.meta.len()
             + self.origin.message_id.len()
@@ -134,7 +134,7 @@ fn put_origin(out: &mut Vec<u8>, it: &Origin) {
     texts.iter().for_each(|text| put_text(out, text));
 }
 
-fn origin(from: &mut Reader<'_>) -> Option<Origin> {
+fn read_origin(from: &mut Reader<'_>) -> Option<Origin> {
     let mut next = || from.str().map(str::to_owned);
     Some(Origin {
         message_id: next()?,

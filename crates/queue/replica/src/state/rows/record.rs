@@ -4,15 +4,15 @@ use bytes::Bytes;
 use proto::{limits::RECORD_KEY_MAX, limits::RECORD_VALUE_MAX};
 use queue::{Record, RecordExpiry, Timestamp};
 
-use super::{option, put_option, put_time, time};
-use crate::state::ROW_MAX;
+use super::{put_option, put_time, read_option, read_time};
+use crate::state::ROW_BYTES_MAX;
 use crate::state::codec::{Reader, Row, put_number};
 use crate::state::key::Key;
 
 /// Maximum bytes for the key prefix, row version, revision, expiry and length.
-const FRAMING: usize = 28;
+const ROW_OVERHEAD_BYTES: usize = 28;
 
-const _: () = assert!(RECORD_KEY_MAX + RECORD_VALUE_MAX + FRAMING <= ROW_MAX);
+const _: () = assert!(RECORD_KEY_MAX + RECORD_VALUE_MAX + ROW_OVERHEAD_BYTES <= ROW_BYTES_MAX);
 
 impl Row for Record {
     fn write(&self, out: &mut Vec<u8>) {
@@ -23,7 +23,7 @@ impl Row for Record {
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Record> {
-        let (revision, expires) = (from.number()?, option(from, time)?);
+        let (revision, expires) = (from.number()?, read_option(from, read_time)?);
         let length = from.number_u32()? as usize;
         Some(Record {
             value: Bytes::copy_from_slice(from.bytes(length)?),
@@ -32,13 +32,13 @@ impl Row for Record {
         })
     }
 
-    /// Includes a key of the usual length.
-    fn weight(&self) -> usize {
+    /// Returns the record's approximate heap usage in bytes, including a key of typical length.
+    fn heap_bytes(&self) -> usize {
         self.value.len() + 64
     }
 }
 
-/// Always the last part of a key, so it needs no terminator.
+/// Raw bytes are always the last part of a key, so they need no terminator.
 impl Key for Bytes {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self);
@@ -56,7 +56,7 @@ impl Key for (RecordExpiry, Bytes) {
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Self> {
-        Some((expiry(from)?, Bytes::copy_from_slice(from.rest())))
+        Some((read_expiry(from)?, Bytes::copy_from_slice(from.rest())))
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn put_expiry(out: &mut Vec<u8>, expiry: &RecordExpiry) {
     out.extend_from_slice(&expiry.revision.to_be_bytes());
 }
 
-pub(super) fn expiry(from: &mut Reader<'_>) -> Option<RecordExpiry> {
+pub(super) fn read_expiry(from: &mut Reader<'_>) -> Option<RecordExpiry> {
     Some(RecordExpiry {
         at: Timestamp(from.fixed().map(u64::from_be_bytes)?),
         revision: from.fixed().map(u64::from_be_bytes)?,

@@ -1,5 +1,6 @@
-//! What the whole life of a message costs one replica. A measurement, so it asserts only that
-//! nothing is left: `cargo test -p replica --release -- --ignored --nocapture whole_life`.
+//! Measures the CPU time and row writes that one message costs a replica, from append to settle.
+//! Asserts only that no state is left. Run with `cargo test -p replica --release -- --ignored
+//! --nocapture whole_life`.
 
 use std::time::Instant;
 
@@ -8,21 +9,22 @@ use message::{Destination, Ulid};
 use queue::*;
 
 use super::TestStore;
-use super::life::{apply_to, facts};
+use super::model::{apply_to, message_facts};
 use crate::state::GroupState;
 
 const MESSAGES: u64 = 200_000;
 
-/// Messages between append and settle: half a second at 10,000 a second.
+/// Number of messages between append and settle at any time: half a second at 10,000 messages per
+/// second.
 const IN_FLIGHT: u64 = 5_000;
 
-/// Messages between two flushes: two seconds.
-const WINDOW: u64 = 20_000;
+/// Number of messages between two flushes: two seconds' worth.
+const MESSAGES_PER_FLUSH: u64 = 20_000;
 
 const GROUPS: u64 = 4;
 
-/// A step of message `n`, at `index` of its group.
-struct Step {
+/// An encoded log entry for message `n`, at `index` in its group's log.
+struct EncodedEntry {
     n: u64,
     index: u64,
     context: Bytes,
@@ -40,7 +42,7 @@ fn item(n: u64) -> ItemId {
     }
 }
 
-fn open() -> Command {
+fn open_session() -> Command {
     let (node, boot_id) = ("delivery-0".into(), "boot".into());
     let retry = Timestamp(0);
     Command::OpenSession(OpenSession {
@@ -48,23 +50,23 @@ fn open() -> Command {
         incarnation: [0; 16],
         sequence: 0,
         boot_id,
-        past_dot: vec![],
+        final_dot_sent: vec![],
         handed_back: vec![],
-        retry,
+        retry_at: retry,
     })
 }
 
 fn append(n: u64) -> Command {
-    let mut facts = MessageFacts {
+    let mut facts = MessageEnvelope {
         message: id(n),
-        ..facts(0, 0, 0)
+        ..message_facts(0, 0, 0)
     };
     facts.items[0].destination = Destination::from_canonical(&format!("d{}.example", n % 1000));
     Command::Append(Box::new(Append {
         facts,
         expires: Timestamp(u64::MAX),
-        notice: None,
-        grant_to: vec![],
+        delay_notice_at: None,
+        express_grants: vec![],
     }))
 }
 
@@ -105,14 +107,14 @@ fn settle(n: u64, token: u64) -> Command {
         session: LeaseSessionId(1),
         release: false,
         results: vec![result],
-        retry: None,
+        retry_at: None,
         give_up: false,
         reports: vec![],
     }])
 }
 
 /// Returns the entries of all groups in arrival order.
-fn entries() -> Vec<Step> {
+fn entries() -> Vec<EncodedEntry> {
     let mut indexes = [0_u64; GROUPS as usize];
     let mut steps = Vec::new();
     let mut push = |n: u64, command: Command| {
@@ -120,7 +122,7 @@ fn entries() -> Vec<Step> {
         *index += 1;
         let time = Timestamp(1_000_000 + steps.len() as u64 / 30);
         let context = crate::wire::log::encode(&LogEntry { time, command });
-        steps.push(Step {
+        steps.push(EncodedEntry {
             n,
             index: *index,
             context,
@@ -128,7 +130,7 @@ fn entries() -> Vec<Step> {
         *index
     };
     for n in 0..GROUPS {
-        push(n, open());
+        push(n, open_session());
     }
     let mut tokens = Vec::new();
     for n in 0..MESSAGES + IN_FLIGHT {
@@ -143,7 +145,7 @@ fn entries() -> Vec<Step> {
     steps
 }
 
-/// Time that this thread ran, ns: other work on the machine does not count.
+/// Returns this thread's CPU time in nanoseconds, which excludes other work on the machine.
 fn thread_ns() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     stat.split(' ')
@@ -156,11 +158,12 @@ fn thread_ns() -> u64 {
 #[ignore = "a measurement"]
 fn whole_life_of_200_000_messages() {
     let steps = entries();
-    let mut bench = TestStore::new(GROUPS as u32);
+    let mut test_store = TestStore::new(GROUPS as u32);
     let (mut decode, mut apply, mut flush, mut rows, mut settled) = (0, 0, 0, 0, 0);
-    for (number, window) in steps.chunks(WINDOW as usize * 3).enumerate() {
-        let take =
-            |step: &Step| crate::wire::log::decode(&step.context, queue::version::NEWEST).unwrap();
+    for (number, window) in steps.chunks(MESSAGES_PER_FLUSH as usize * 3).enumerate() {
+        let take = |step: &EncodedEntry| {
+            crate::wire::log::decode(&step.context, queue::version::NEWEST).unwrap()
+        };
         let start = thread_ns();
         window
             .iter()
@@ -168,23 +171,28 @@ fn whole_life_of_200_000_messages() {
         let decoded = thread_ns();
         for step in window {
             apply_to(
-                &mut bench.groups[(step.n % GROUPS) as usize],
+                &mut test_store.groups[(step.n % GROUPS) as usize],
                 step.index,
                 &take(step),
             );
         }
         let applied = thread_ns();
-        let overlay: usize = bench.groups.iter().map(GroupState::overlay_bytes).sum();
-        let (frozen, began) = (bench.freeze().unwrap(), Instant::now());
-        let written = bench.finish(frozen);
+        let overlay: usize = test_store
+            .groups
+            .iter()
+            .map(GroupState::overlay_bytes)
+            .sum();
+        let (frozen, began) = (test_store.freeze().unwrap(), Instant::now());
+        let written = test_store.run_flush(frozen);
         println!(
             "overlay {} KiB, {written} rows, flush {} ms",
             overlay / 1024,
             began.elapsed().as_millis()
         );
-        // The first windows pay for memory that the process keeps, the last is short.
-        if number >= 2 && window.len() == WINDOW as usize * 3 {
-            settled += WINDOW;
+        // Exclude the first two flush intervals, which include one-time allocation costs, and the
+        // last, which is incomplete.
+        if number >= 2 && window.len() == MESSAGES_PER_FLUSH as usize * 3 {
+            settled += MESSAGES_PER_FLUSH;
             rows += written;
             decode += decoded - start;
             apply += (applied - decoded).saturating_sub(decoded - start);
@@ -192,7 +200,7 @@ fn whole_life_of_200_000_messages() {
         }
     }
     assert!(
-        bench
+        test_store
             .groups
             .iter()
             .all(|group| group.shard().messages == 0 && group.segments().is_empty())

@@ -5,15 +5,16 @@ use std::ops::Range;
 use bytes::Bytes;
 use queue::{Command, LogEntry, MemoryRows, RecordBatch, RecordWrite, Rows, ShardState, Timestamp};
 
-use super::life::apply_to;
-use super::{TestStore, contents};
+use super::model::apply_to;
+use super::{TestStore, dump_rows};
 use crate::state::{RecordScan, codec, digest};
 
 fn key(number: u32) -> Bytes {
     format!("s/{number:04}").into()
 }
 
-/// At `time`, writes or deletes these records. Each even one expires at 1000 plus its number.
+/// Returns a log entry at `time` that writes the numbered records, or deletes them if `value` is
+/// `None`. Even-numbered records expire at 1000 plus their number.
 fn batch(time: u64, numbers: Range<u32>, value: Option<&'static str>) -> LogEntry {
     let write = |number: u32| RecordWrite {
         key: key(number),
@@ -33,15 +34,15 @@ fn batch(time: u64, numbers: Range<u32>, value: Option<&'static str>) -> LogEntr
     }
 }
 
-fn scan(bench: &TestStore, prefix: &str, after: &[u8], limit: usize) -> RecordScan {
-    bench
+fn scan(test_store: &TestStore, prefix: &str, after: &[u8], limit: usize) -> RecordScan {
+    test_store
         .store()
-        .scan_records(&bench.groups[0], prefix.as_bytes(), after, limit)
+        .scan_records(&test_store.groups[0], prefix.as_bytes(), after, limit)
 }
 
 #[test]
 fn records_and_their_expiry_survive_crashes_and_snapshots() {
-    let (mut bench, mut memory) = (TestStore::new(1), MemoryRows::default());
+    let (mut test_store, mut memory) = (TestStore::new(1), MemoryRows::default());
     let log = [
         batch(1, 0..30, Some("a")),
         batch(2, 5..10, None),
@@ -49,14 +50,14 @@ fn records_and_their_expiry_survive_crashes_and_snapshots() {
     ];
     for (index, facts) in (1..).zip(&log) {
         queue::apply(&mut memory, index, facts);
-        apply_to(&mut bench.groups[0], index, facts);
-        bench.flush();
-        bench.crash();
-        assert_eq!(contents(&mut bench.groups[0]), contents(&mut memory));
+        apply_to(&mut test_store.groups[0], index, facts);
+        test_store.flush();
+        test_store.crash();
+        assert_eq!(dump_rows(&mut test_store.groups[0]), dump_rows(&mut memory));
     }
 
     let receiver = TestStore::new(1);
-    let export = bench.store().export(1).unwrap().expect("it has rows");
+    let export = test_store.store().export(1).unwrap().expect("it has rows");
     let mut import = receiver.store().importer().begin(1).unwrap();
     export
         .rows(|table, key, value| import.row(table, key, value))
@@ -90,7 +91,8 @@ fn a_digest_covers_records_and_their_expiry() {
     assert_ne!(a.digest, b.digest);
 }
 
-/// Older releases include this row in digests and reject it if it has extra bytes.
+/// A shard without records must keep the version 4 encoding of its state row. Older releases
+/// include the row in digests and reject extra bytes.
 #[test]
 fn a_shard_without_records_has_the_row_of_version_4() {
     let state = ShardState {
@@ -103,22 +105,30 @@ fn a_shard_without_records_has_the_row_of_version_4() {
 
 #[test]
 fn pages_merge_all_layers_and_do_not_see_later_entries() {
-    let mut bench = TestStore::new(1);
-    apply_to(&mut bench.groups[0], 1, &batch(1, 0..3_000, Some("stored")));
-    bench.flush();
-    apply_to(&mut bench.groups[0], 2, &batch(1, 200..1_700, None));
-    let flush = bench.freeze().unwrap();
-    apply_to(&mut bench.groups[0], 3, &batch(1, 100..300, Some("new")));
+    let mut test_store = TestStore::new(1);
     apply_to(
-        &mut bench.groups[0],
+        &mut test_store.groups[0],
+        1,
+        &batch(1, 0..3_000, Some("stored")),
+    );
+    test_store.flush();
+    apply_to(&mut test_store.groups[0], 2, &batch(1, 200..1_700, None));
+    let flush = test_store.freeze().unwrap();
+    apply_to(
+        &mut test_store.groups[0],
+        3,
+        &batch(1, 100..300, Some("new")),
+    );
+    apply_to(
+        &mut test_store.groups[0],
         4,
         &batch(1, 1_900..3_100, Some("new")),
     );
-    let all = bench.groups[0].records().range(None, usize::MAX);
+    let all = test_store.groups[0].records().range(None, usize::MAX);
     for (prefix, limit) in [("", 0), ("s/", 333), ("s/1", 50), ("s/0007", 1), ("r", 0)] {
         let (mut found, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(after) = next {
-            let page = scan(&bench, prefix, &after, limit).read().unwrap();
+            let page = scan(&test_store, prefix, &after, limit).read().unwrap();
             found.extend(page.rows);
             next = page.next;
         }
@@ -126,11 +136,17 @@ fn pages_merge_all_layers_and_do_not_see_later_entries() {
         wanted.retain(|(key, _)| key.starts_with(prefix.as_bytes()));
         assert_eq!(found, wanted, "{prefix:?} in pages of {limit}");
     }
-    assert!(scan(&bench, "s/", b"t", 0).read().unwrap().rows.is_empty());
+    assert!(
+        scan(&test_store, "s/", b"t", 0)
+            .read()
+            .unwrap()
+            .rows
+            .is_empty()
+    );
 
-    let early = scan(&bench, "s/", b"", 50);
-    bench.finish(flush);
-    apply_to(&mut bench.groups[0], 5, &batch(1, 0..50, None));
-    bench.flush();
+    let early = scan(&test_store, "s/", b"", 50);
+    test_store.run_flush(flush);
+    apply_to(&mut test_store.groups[0], 5, &batch(1, 0..50, None));
+    test_store.flush();
     assert_eq!(early.read().unwrap().rows[..], all[..50]);
 }

@@ -9,11 +9,11 @@ use queue::Extent;
 use tempfile::TempDir;
 use wal::Location;
 
-use super::life::apply_to;
+use super::model::apply_to;
 use super::recovery::{append, drop_item};
-use super::{TestStore, contents};
+use super::{TestStore, dump_rows};
 use crate::collect::BodyIndex;
-use crate::state::{Cleaner, Import, Store, StoreConfig, StoreError};
+use crate::state::{MetadataStore, SnapshotImport, StaleRowCleaner, StoreConfig, StoreError};
 
 fn location(segment: u64) -> Location {
     Location {
@@ -24,10 +24,11 @@ fn location(segment: u64) -> Location {
     }
 }
 
-/// Rows up to entry 40, one in two of the messages gone again, two bodies.
-fn sender() -> TestStore {
-    let mut bench = TestStore::new(2);
-    let group = &mut bench.groups[1];
+/// Returns a store whose second group has applied 40 entries, with some messages dropped again and
+/// two extra body references.
+fn sender_store() -> TestStore {
+    let mut test_store = TestStore::new(2);
+    let group = &mut test_store.groups[1];
     for m in 0..20 {
         apply_to(group, u64::from(2 * m) + 1, &append(m));
         let index = u64::from(2 * m) + 2;
@@ -42,29 +43,33 @@ fn sender() -> TestStore {
             offset: 0,
             length: 90,
         };
-        group.body_kept(extent, location(5));
+        group.add_body_extent(extent, location(5));
     }
     group.set_conf_state(bytes::Bytes::from_static(b"new members"));
     group.set_applied(40, 4);
-    bench.flush();
-    bench
+    test_store.flush();
+    test_store
 }
 
 /// Imports a snapshot, calling `step` at each possible crash point.
-fn import(from: &Store, to: &Store, step: impl FnMut(&str)) -> Result<(), StoreError> {
+fn import(
+    from: &MetadataStore,
+    to: &MetadataStore,
+    step: impl FnMut(&str),
+) -> Result<(), StoreError> {
     import_as(2, from, to, step)
 }
 
 /// Imports a snapshot into the replica with this log ID.
 fn import_as(
     replica: u32,
-    from: &Store,
-    to: &Store,
+    from: &MetadataStore,
+    to: &MetadataStore,
     mut step: impl FnMut(&str),
 ) -> Result<(), StoreError> {
     let export = from.export(2)?.expect("it has rows");
     assert_eq!(export.applied, (40, 4));
-    let mut import: Import = to.importer().begin(replica)?;
+    let mut import: SnapshotImport = to.importer().begin(replica)?;
     step("begun");
     export.rows(|table, key, value| {
         import.row(table, key, value)?;
@@ -79,7 +84,7 @@ fn import_as(
     let switched = import.switch(export.applied)?;
     step("switched");
     to.finish_import(switched);
-    let cleaner = Cleaner::new(to, Arc::new(AtomicBool::new(false)))?;
+    let cleaner = StaleRowCleaner::new(to, Arc::new(AtomicBool::new(false)))?;
     cleaner.run()?;
     step("cleaned");
     Ok(())
@@ -94,26 +99,26 @@ fn inspect_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
         .arg(copy.path().join("meta"))
         .status();
     assert!(done.unwrap().success());
-    let store = Store::open(copy.path(), StoreConfig::default()).unwrap();
+    let store = MetadataStore::open(copy.path(), StoreConfig::default()).unwrap();
     if clean {
-        let cleaner = Cleaner::new(&store, Arc::new(AtomicBool::new(false))).unwrap();
+        let cleaner = StaleRowCleaner::new(&store, Arc::new(AtomicBool::new(false))).unwrap();
         cleaner.run().unwrap();
     }
     let mut group = store.group(2).unwrap();
     let (applied, bodies) = (group.applied().0, group.live_bodies_from(0, 100).len());
     assert_eq!(store.durable_applied(2), applied);
-    (applied, contents(&mut group), bodies)
+    (applied, dump_rows(&mut group), bodies)
 }
 
 #[test]
 fn import_is_atomic_across_crashes() {
-    let mut sender = sender();
+    let mut sender = sender_store();
     let mut receiver = TestStore::new(2);
     for m in 50..55 {
         let group = &mut receiver.groups[1];
         apply_to(group, u64::from(m) - 49, &append(m));
     }
-    receiver.groups[1].body_kept(
+    receiver.groups[1].add_body_extent(
         Extent {
             index: 1,
             offset: 0,
@@ -124,13 +129,13 @@ fn import_is_atomic_across_crashes() {
     apply_to(&mut receiver.groups[0], 1, &append(1));
     receiver.flush();
     let (old, new) = (
-        contents(&mut receiver.groups[1]),
-        contents(&mut sender.groups[1]),
+        dump_rows(&mut receiver.groups[1]),
+        dump_rows(&mut sender.groups[1]),
     );
-    let bodies_of = |bench: &TestStore| bench.groups[1].live_bodies_from(0, 100).len();
+    let bodies_of = |test_store: &TestStore| test_store.groups[1].live_bodies_from(0, 100).len();
     let (old_bodies, new_bodies) = (bodies_of(&receiver), bodies_of(&sender));
     assert!(old_bodies > 0 && new_bodies > old_bodies);
-    let other = contents(&mut receiver.groups[0]);
+    let other = dump_rows(&mut receiver.groups[0]);
     let dir = receiver.store().dir().to_owned();
     let mut steps = 0_usize;
     let outcome = import(sender.store(), receiver.store(), |step| {
@@ -157,10 +162,10 @@ fn import_is_atomic_across_crashes() {
     // Without a restart, reload the group. Other groups are unaffected.
     let store = receiver.store();
     let mut rows = store.group(2).unwrap();
-    assert_eq!(contents(&mut rows), new);
+    assert_eq!(dump_rows(&mut rows), new);
     assert_eq!(&rows.conf_state()[..], b"new members");
     assert_eq!(rows.locate(7), Some(location(77)));
-    assert_eq!(store.installed(2).unwrap(), Some((40, 4)));
+    assert_eq!(store.installed_snapshot(2).unwrap(), Some((40, 4)));
     assert_eq!(store.segments_live()[&77].count, new_bodies as u64);
     assert!(
         !store.segments_live().contains_key(&900),
@@ -169,23 +174,23 @@ fn import_is_atomic_across_crashes() {
     receiver.groups[1] = rows;
     apply_to(&mut receiver.groups[1], 41, &append(90));
     receiver.flush();
-    let after = contents(&mut receiver.groups[1]);
+    let after = dump_rows(&mut receiver.groups[1]);
     receiver.crash();
-    assert_eq!(contents(&mut receiver.groups[1]), after);
-    assert_eq!(contents(&mut receiver.groups[0]), other);
+    assert_eq!(dump_rows(&mut receiver.groups[1]), after);
+    assert_eq!(dump_rows(&mut receiver.groups[0]), other);
     // Import a second snapshot over the first.
     import(sender.store(), receiver.store(), |_| {}).unwrap();
     receiver.crash();
-    assert_eq!(contents(&mut receiver.groups[1]), new);
+    assert_eq!(dump_rows(&mut receiver.groups[1]), new);
 }
 
 #[test]
 fn import_with_wrong_applied_index_changes_nothing() {
-    let sender = sender();
+    let sender = sender_store();
     let mut receiver = TestStore::new(2);
     apply_to(&mut receiver.groups[1], 1, &append(1));
     receiver.flush();
-    let old = contents(&mut receiver.groups[1]);
+    let old = dump_rows(&mut receiver.groups[1]);
     let export = sender.store().export(2).unwrap().unwrap();
     let mut import = receiver.store().importer().begin(2).unwrap();
     export
@@ -193,7 +198,7 @@ fn import_with_wrong_applied_index_changes_nothing() {
         .unwrap();
     assert!(import.switch((41, 4)).is_err());
     receiver.crash();
-    assert_eq!(contents(&mut receiver.groups[1]), old);
+    assert_eq!(dump_rows(&mut receiver.groups[1]), old);
     let mut import = receiver.store().importer().begin(2).unwrap();
     assert!(
         import.row(200, b"key", b"value").is_err(),
@@ -203,24 +208,24 @@ fn import_with_wrong_applied_index_changes_nothing() {
 
 #[test]
 fn recreated_replica_does_not_share_keys_with_old_one() {
-    let mut sender = sender();
-    let new = contents(&mut sender.groups[1]);
+    let mut sender = sender_store();
+    let new = dump_rows(&mut sender.groups[1]);
     let receiver = TestStore::new(2);
     let store = receiver.store();
     let again = queue::control::log_group(2, queue::control::peer_id(9, 1));
-    // The first replica is filled by a snapshot, and given up.
+    // Fill the first replica from a snapshot, then mark it as removed.
     store.create(2, b"first members", 0).unwrap();
     import(sender.store(), store, |_| {}).unwrap();
     assert_eq!(store.replicas().unwrap(), BTreeMap::from([(2, Some(0))]));
     store.mark_removed(2).unwrap();
-    // The second one is made, and filled too, before what the first one left is removed.
+    // Create and fill a second replica before the first one's rows are deleted.
     store.create(again, b"first members", 9).unwrap();
     let mut rows = store.group(again).unwrap();
-    let nothing = contents(&mut store.group(99).unwrap());
-    assert_eq!(contents(&mut rows), nothing, "none of the first one's");
+    let nothing = dump_rows(&mut store.group(99).unwrap());
+    assert_eq!(dump_rows(&mut rows), nothing, "none of the first one's");
     assert_eq!(&rows.conf_state()[..], b"first members");
     import_as(again, sender.store(), store, |_| {}).unwrap();
-    assert!(store.sweep(2).run(|| false).unwrap() > 0);
+    assert!(store.delete_replica_rows(2).run(|| false).unwrap() > 0);
     let both = BTreeMap::from([(2, None), (again, Some(9))]);
     for open_again in [false, true] {
         let opened = open_again.then(|| {
@@ -233,16 +238,16 @@ fn recreated_replica_does_not_share_keys_with_old_one() {
                 .status();
             assert!(done.unwrap().success());
             (
-                Store::open(copy.path(), StoreConfig::default()).unwrap(),
+                MetadataStore::open(copy.path(), StoreConfig::default()).unwrap(),
                 copy,
             )
         });
         let store = opened.as_ref().map_or(store, |(store, _)| store);
         assert_eq!(store.replicas().unwrap(), both);
         let mut rows = store.group(again).unwrap();
-        assert_eq!(contents(&mut rows), new);
+        assert_eq!(dump_rows(&mut rows), new);
         assert_eq!(&rows.conf_state()[..], b"new members");
-        assert_eq!(contents(&mut store.group(2).unwrap()), nothing);
+        assert_eq!(dump_rows(&mut store.group(2).unwrap()), nothing);
         assert_eq!(store.segments_live().keys().collect::<Vec<_>>(), [&77]);
         let bodies = store.bodies();
         assert_eq!(bodies.replica_of(2), Some(again));
@@ -259,10 +264,10 @@ fn recreated_replica_does_not_share_keys_with_old_one() {
 }
 
 #[test]
-fn an_export_does_not_see_what_comes_later() {
-    let mut sender = sender();
+fn export_does_not_see_later_flushes() {
+    let mut sender = sender_store();
     let export = sender.store().export(2).unwrap().unwrap();
-    let count = |export: &crate::state::Export| {
+    let count = |export: &crate::state::SnapshotExport| {
         let mut rows = 0;
         let counted = export.rows(|_, _, _| {
             rows += 1;
@@ -282,8 +287,8 @@ fn an_export_does_not_see_what_comes_later() {
 
 /// Body lookups from other threads see only the group's current rows, whatever their key prefix.
 #[test]
-fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
-    let sender = sender();
+fn bodies_are_listed_in_group_order_after_import() {
+    let sender = sender_store();
     let mut receiver = TestStore::new(2);
     let extent = |index| Extent {
         index,
@@ -293,9 +298,9 @@ fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
     for group in &mut receiver.groups {
         apply_to(group, 1, &append(1));
     }
-    // Group 1 has its rows from a snapshot, so its slot stands behind that of group 2.
-    receiver.groups[0].body_kept(extent(50), location(900));
-    receiver.groups[1].body_kept(extent(60), location(6));
+    // Group 1 gets its rows from a snapshot, so its key prefix sorts after that of group 2.
+    receiver.groups[0].add_body_extent(extent(50), location(900));
+    receiver.groups[1].add_body_extent(extent(60), location(6));
     receiver.flush();
     let bodies = receiver.store().bodies();
     assert_eq!(bodies.locate(1, 50).unwrap(), Some(location(900)));
@@ -327,7 +332,7 @@ fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
     let of_first = all.iter().filter(|(group, ..)| *group == 1);
     assert!(of_first.clone().all(|(_, _, at)| *at == location(77)));
     assert_eq!(of_first.count(), sent.len());
-    // One at a time, as the collector goes on.
+    // Page through the rows one at a time, resuming as the garbage collector does.
     let (mut from, mut paged) = ((0, 0), Vec::new());
     while let Some(&(group, index, at)) = bodies.rows(from, 1).unwrap().first() {
         paged.push((group, index, at));
@@ -340,12 +345,12 @@ fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
     assert_eq!(live.bytes, 100 * sent.len() as u64);
 }
 
-/// The rows of a flush are visible before the store is told that they are durable: an export in
-/// between would pin the segments of the flush before, and a body that was moved could be recycled
-/// while it is sent.
+/// A flush's rows become visible before the store records them as durable. An export in between
+/// would pin the previous flush's segments, so a moved body could be recycled while it is being
+/// sent.
 #[test]
 fn nothing_is_exported_while_a_flush_is_under_way() {
-    let mut sender = sender();
+    let mut sender = sender_store();
     let group = &mut sender.groups[1];
     let from = group.locate(3).unwrap();
     assert!(group.relocate(3, from, location(9)));
@@ -357,7 +362,7 @@ fn nothing_is_exported_while_a_flush_is_under_way() {
     store.finish_flush(flushed, groups);
     let export = sender.store().export(2).unwrap().unwrap();
     assert!(export.segments.contains(&9), "{:?}", export.segments);
-    // A group that had nothing to flush is not held up by the others.
+    // A group with nothing to flush can be exported while other groups are being flushed.
     let group = &mut sender.groups[1];
     let from = group.locate(7).unwrap();
     assert!(group.relocate(7, from, location(9)));
@@ -367,38 +372,54 @@ fn nothing_is_exported_while_a_flush_is_under_way() {
     let flush = sender.freeze().expect("group 1 changed");
     assert!(sender.store().export(2).unwrap().is_some());
     assert!(sender.store().export(1).unwrap().is_none());
-    sender.finish(flush);
+    sender.run_flush(flush);
 }
 
-/// A sweep must release the store on shutdown and finish after the next startup.
+/// Deleting a removed replica's rows must stop on shutdown and finish after the next startup.
 #[test]
 fn cancelled_sweep_resumes() {
-    let mut bench = TestStore::new(1);
+    let mut test_store = TestStore::new(1);
     for m in 0..200_u8 {
-        apply_to(&mut bench.groups[0], u64::from(m) + 1, &append(m));
+        apply_to(&mut test_store.groups[0], u64::from(m) + 1, &append(m));
     }
-    bench.flush();
-    bench.store().create(1, b"members", 0).unwrap();
-    bench.store().mark_removed(1).unwrap();
+    test_store.flush();
+    test_store.store().create(1, b"members", 0).unwrap();
+    test_store.store().mark_removed(1).unwrap();
     let looks = std::cell::Cell::new(0);
     let must_end = || {
         looks.set(looks.get() + 1);
         looks.get() > 2
     };
-    let some = bench.store().sweep(1).run(must_end).unwrap();
+    let some = test_store
+        .store()
+        .delete_replica_rows(1)
+        .run(must_end)
+        .unwrap();
     assert_eq!(looks.get(), 3, "nothing more is looked at");
-    bench.crash();
-    let rest = bench.store().sweep(1).run(|| false).unwrap();
+    test_store.crash();
+    let rest = test_store
+        .store()
+        .delete_replica_rows(1)
+        .run(|| false)
+        .unwrap();
     assert!(some > 0 && rest > 0, "{some} {rest}");
-    assert_eq!(bench.store().sweep(1).run(|| false).unwrap(), 0);
+    assert_eq!(
+        test_store
+            .store()
+            .delete_replica_rows(1)
+            .run(|| false)
+            .unwrap(),
+        0
+    );
 }
 
-/// For repairs: which messages an entry is of, also in a replica whose rows came with a snapshot.
+/// Body repair needs to find the messages stored in a log entry, including on a replica whose rows
+/// came from a snapshot.
 #[test]
-fn messages_are_found_by_the_entries_that_they_consist_of() {
-    let sender = sender();
+fn expected_digests_finds_messages_by_entry_index() {
+    let sender = sender_store();
     let receiver = TestStore::new(2);
-    let all = |store: &Store, replica: u32, wanted: &[u64]| {
+    let all = |store: &MetadataStore, replica: u32, wanted: &[u64]| {
         let wanted = wanted.iter().map(|index| (replica, *index)).collect();
         let found = store.bodies().expected_digests(&wanted, || false).unwrap();
         let of = found.get(&replica).cloned().unwrap_or_default();

@@ -9,34 +9,34 @@ use queue::Table;
 
 use super::TestStore;
 use crate::state::key;
-use crate::state::table::{Frozen, Kinship, OverlayTable};
+use crate::state::table::{FrozenLayer, Kinship, OverlayTable};
 
-type Numbers = OverlayTable<u64, ()>;
+type NumberTable = OverlayTable<u64, ()>;
 
 const GROUP: u32 = 1;
 
-fn open(bench: &TestStore, group: u32) -> Numbers {
-    let keyspace = bench.store().keyspaces.held.clone();
+fn open(test_store: &TestStore, group: u32) -> NumberTable {
+    let keyspace = test_store.store().keyspaces.held.clone();
     OverlayTable::new(group, keyspace, Kinship::None, 0, Arc::default())
 }
 
 /// The part of a flush that writes the frozen overlay.
-fn write(bench: &TestStore, table: &Numbers) {
-    let mut batch = bench.store().database.batch();
+fn write_frozen(test_store: &TestStore, table: &NumberTable) {
+    let mut batch = test_store.store().open_database.batch();
     if let Some(frozen) = &table.frozen {
-        Frozen::encode(&**frozen, table.group, &table.keyspace, &mut batch);
+        FrozenLayer::encode(&**frozen, table.group, &table.keyspace, &mut batch);
     }
     batch.commit().unwrap();
 }
 
-fn flush(bench: &TestStore, table: &mut Numbers) {
+fn flush(test_store: &TestStore, table: &mut NumberTable) {
     table.freeze(0);
-    write(bench, table);
-    table.thaw();
+    write_frozen(test_store, table);
+    table.drop_frozen();
 }
 
-/// The keys below 10 for which fjall would be asked, after a scan.
-fn queried_keys(table: &Numbers) -> Vec<u64> {
+/// Scans the table, then returns the keys below 10 that would still need a fjall lookup.
+fn queried_keys(table: &NumberTable) -> Vec<u64> {
     table.range(None, 1);
     let stored = table.stored.borrow();
     let asked = |n: &u64| stored.may_hold(&key::prefixed(GROUP, n));
@@ -45,18 +45,18 @@ fn queried_keys(table: &Numbers) -> Vec<u64> {
 
 #[test]
 fn skips_fjall_for_new_and_leading_deleted_keys() {
-    let bench = TestStore::new(0);
-    let mut table = open(&bench, GROUP);
+    let test_store = TestStore::new(0);
+    let mut table = open(&test_store, GROUP);
     assert!(queried_keys(&table).is_empty());
     (2..7).for_each(|n| table.put(n, ()));
-    flush(&bench, &mut table);
+    flush(&test_store, &mut table);
     assert_eq!(queried_keys(&table), [2, 3, 4, 5, 6]);
     (2..5).for_each(|n| table.delete(&n));
-    flush(&bench, &mut table);
+    flush(&test_store, &mut table);
     assert_eq!(queried_keys(&table), [5, 6]);
-    assert_eq!(queried_keys(&open(&bench, GROUP)), [5, 6]);
+    assert_eq!(queried_keys(&open(&test_store, GROUP)), [5, 6]);
     (5..7).for_each(|n| table.delete(&n));
-    flush(&bench, &mut table);
+    flush(&test_store, &mut table);
     assert!(queried_keys(&table).is_empty());
 }
 
@@ -66,13 +66,13 @@ proptest! {
     /// Includes reads between freeze and write, and between write and thaw.
     #[test]
     fn reads_find_every_row_at_each_stage_of_a_flush(steps in vec((0..10_u8, 0..8_u64), 1..400)) {
-        let bench = TestStore::new(0);
+        let test_store = TestStore::new(0);
         for group in [GROUP - 1, GROUP + 1] {
-            let mut neighbour = open(&bench, group);
+            let mut neighbour = open(&test_store, group);
             neighbour.put(4, ());
-            flush(&bench, &mut neighbour);
+            flush(&test_store, &mut neighbour);
         }
-        let mut table = open(&bench, GROUP);
+        let mut table = open(&test_store, GROUP);
         let mut model: BTreeMap<u64, Arc<()>> = BTreeMap::new();
         let mut stage = 0;
         for (what, n) in steps {
@@ -89,14 +89,14 @@ proptest! {
                 4 => prop_assert_eq!(table.range(Some(&n), 3), Table::range(&model, Some(&n), 3)),
                 5 => prop_assert_eq!(table.range(None, 8), Table::range(&model, None, 8)),
                 6 if stage == 0 => {
-                    flush(&bench, &mut table);
-                    table = open(&bench, GROUP);
+                    flush(&test_store, &mut table);
+                    table = open(&test_store, GROUP);
                 }
                 _ => {
                     match stage {
                         0 => drop(table.freeze(0)),
-                        1 => write(&bench, &table),
-                        _ => table.thaw(),
+                        1 => write_frozen(&test_store, &table),
+                        _ => table.drop_frozen(),
                     }
                     stage = (stage + 1) % 3;
                 }

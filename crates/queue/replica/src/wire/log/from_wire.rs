@@ -5,9 +5,10 @@ use std::sync::Arc;
 use message::{Digest, HeadDigest, Ulid};
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    Admin, AdminAction, Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, ItemTimer,
-    LeaseBatch, LeaseSessionId, LeaseToken, MessageFacts, MessageReport, OpenSession, Origin,
-    Owner, RecipientResult, Report, ReportedItem, SettleItem, Timestamp, Verdict,
+    AdminAction, AdminItemsCommand, Append, Command, ExpressGrant, GrantBatch, ItemEnvelope,
+    ItemId, ItemTimer, LeaseBatch, LeaseSessionId, LeaseToken, MessageDsnCommand, MessageEnvelope,
+    OpenSession, Origin, Owner, QueuedDsn, RecipientResult, ReportedItem, SettleItem, Timestamp,
+    Verdict,
 };
 
 use super::{WireError, intern};
@@ -49,7 +50,7 @@ pub(super) fn item(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
 }
 
 /// Converts a timestamp, treating 0 as `None`.
-fn optional(ms: u64) -> Option<Timestamp> {
+fn optional_timestamp(ms: u64) -> Option<Timestamp> {
     (ms != 0).then_some(Timestamp(ms))
 }
 
@@ -80,13 +81,13 @@ pub(super) fn command(wire: Wire) -> Result<Command, WireError> {
             expire: it.expire,
             reports: try_map_all(it.reports, report)?,
         }),
-        Wire::Report(it) => Command::Report(MessageReport {
+        Wire::Report(it) => Command::Report(MessageDsnCommand {
             message: ulid(&it.message)?,
             delayed: it.delayed,
             items: it.items.into_iter().map(reported_item).collect(),
             reports: try_map_all(it.reports, report)?,
         }),
-        Wire::Admin(it) => Command::Admin(Admin {
+        Wire::Admin(it) => Command::Admin(AdminItemsCommand {
             action: admin_action(it.action)?,
             items: try_map_all(it.items, |id| item(Some(id)))?,
             actor: it.actor.into(),
@@ -128,17 +129,17 @@ fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
     Ok(Append {
         facts: message(required(it.facts, "append.facts")?)?,
         expires: Timestamp(it.expires_ms),
-        notice: optional(it.notice_ms),
-        grant_to: it.grant_to.into_iter().map(grant).collect(),
+        delay_notice_at: optional_timestamp(it.notice_ms),
+        express_grants: it.grant_to.into_iter().map(grant).collect(),
     })
 }
 
 /// Converts message metadata without checking size limits, which request validation enforces.
-pub(super) fn message(it: v1::MessageFacts) -> Result<MessageFacts, WireError> {
+pub(super) fn message(it: v1::MessageFacts) -> Result<MessageEnvelope, WireError> {
     let priority = i8::try_from(it.priority)
         .map_err(|_| field_error("priority", "is not between -9 and 9"))?;
     let digest = Digest(to_array_16(&it.digest, "digest")?);
-    Ok(MessageFacts {
+    Ok(MessageEnvelope {
         message: ulid(&it.message)?,
         tenant: intern::text(&it.tenant),
         class: intern::text(&it.class),
@@ -167,14 +168,14 @@ fn head(it: v1::HeadDigest) -> Result<HeadDigest, WireError> {
     })
 }
 
-fn item_facts(it: v1::ItemFacts) -> Result<ItemFacts, WireError> {
+fn item_facts(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
     let mut dsn = Vec::new();
     let mut recipients = Vec::with_capacity(it.recipients.len());
     for (number, to) in (0..).zip(it.recipients) {
         recipients.push(to.address.into());
         dsn.extend(to.dsn.map(|dsn| (number, Arc::new((&dsn).into()))));
     }
-    Ok(ItemFacts {
+    Ok(ItemEnvelope {
         destination: intern::destination(&it.destination),
         recipients,
         owner: it.owner.map(|owner| Arc::new(self::owner(&owner))),
@@ -218,9 +219,9 @@ fn open_session(it: v1::OpenSessionCommand) -> Result<OpenSession, WireError> {
         node: it.node.into(),
         incarnation: to_array_16(&it.incarnation, "incarnation")?,
         boot_id: it.boot_id.into(),
-        past_dot: try_map_all(it.past_dot, |id| item(Some(id)))?,
+        final_dot_sent: try_map_all(it.past_dot, |id| item(Some(id)))?,
         handed_back: try_map_all(it.handed_back, |id| item(Some(id)))?,
-        retry: Timestamp(it.retry_ms),
+        retry_at: Timestamp(it.retry_ms),
         sequence: it.sequence,
     })
 }
@@ -242,7 +243,7 @@ fn settle_item(it: v1::SettleItem) -> Result<SettleItem, WireError> {
         session: LeaseSessionId(it.session),
         release: it.release,
         results: try_map_all(it.results, result)?,
-        retry: optional(it.retry_ms),
+        retry_at: optional_timestamp(it.retry_ms),
         give_up: it.give_up,
         reports: try_map_all(it.reports, report)?,
     })
@@ -286,8 +287,8 @@ pub(super) fn result(it: v1::RecipientResult) -> Result<RecipientResult, WireErr
     })
 }
 
-fn report(it: v1::ReportFacts) -> Result<Report, WireError> {
-    Ok(Report {
+fn report(it: v1::ReportFacts) -> Result<QueuedDsn, WireError> {
+    Ok(QueuedDsn {
         facts: message(required(it.facts, "report.facts")?)?,
         offset: it.offset,
         expires: Timestamp(it.expires_ms),

@@ -8,19 +8,20 @@ use message::Destination;
 
 /// Cache slots per thread and string type. Enough for a node's busy destinations, and at most 64
 /// KiB including the strings.
-const SLOTS: usize = 512;
+const CACHE_SLOTS: usize = 512;
 
-/// Longer texts are rarely repeated and would hold memory.
+/// Maximum length in bytes of an interned string. Longer strings are rarely repeated and would
+/// waste memory.
 const LENGTH_MAX: usize = 64;
 
 thread_local! {
-    static TEXTS: RefCell<Vec<Option<Arc<str>>>> = RefCell::new(vec![None; SLOTS]);
-    static DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; SLOTS]);
+    static TEXTS: RefCell<Vec<Option<Arc<str>>>> = RefCell::new(vec![None; CACHE_SLOTS]);
+    static DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; CACHE_SLOTS]);
 }
 
-/// A direct-mapped cache: a colliding text takes the slot over, so memory is bounded and there is
-/// nothing to evict.
-fn shared<T: Clone>(
+/// Returns a shared copy of `text` from a direct-mapped cache. A colliding string replaces the
+/// cached one, so memory is bounded without eviction.
+fn intern_in<T: Clone>(
     slots: &RefCell<Vec<Option<T>>>,
     text: &str,
     as_str: impl Fn(&T) -> &str,
@@ -39,22 +40,22 @@ fn shared<T: Clone>(
     fresh
 }
 
-/// FNV-1a: these texts are short, and the worst that a chosen collision does is to cost an
-/// allocation.
+/// Returns the cache slot for `text`, using FNV-1a. The strings are short, and a deliberate
+/// collision costs only an allocation.
 fn slot_of(text: &str) -> usize {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
     });
-    (hash ^ (hash >> 32)) as usize % SLOTS
+    (hash ^ (hash >> 32)) as usize % CACHE_SLOTS
 }
 
 pub(crate) fn text(text: &str) -> Arc<str> {
-    TEXTS.with(|slots| shared(slots, text, |known| known, |text| Arc::from(text)))
+    TEXTS.with(|slots| intern_in(slots, text, |known| known, |text| Arc::from(text)))
 }
 
 pub(crate) fn destination(text: &str) -> Destination {
     DESTINATIONS.with(|slots| {
-        shared(
+        intern_in(
             slots,
             text,
             Destination::as_str,

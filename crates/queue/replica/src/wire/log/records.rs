@@ -1,4 +1,4 @@
-//! Record writes as the log and requests carry them, and the limits that a request must keep.
+//! Protobuf conversion and size limits for writes of key-value records.
 
 use bytes::Bytes;
 use events::{Event, Kind};
@@ -9,11 +9,11 @@ use proto::limits::{
 use proto::v1;
 use queue::{Record, RecordBatch, RecordWrite, Timestamp};
 
-use super::{CONTEXT_MAX, WireError};
+use super::{CONTEXT_BYTES_MAX, WireError};
 
 /// Maximum size of an encoded command in bytes. The rest of the context holds the version, time and
 /// framing.
-const COMMAND_MAX: usize = CONTEXT_MAX - 64;
+const COMMAND_MAX: usize = CONTEXT_BYTES_MAX - 64;
 
 /// Maximum bytes of tags, lengths and numbers around one write's key and value.
 const WRITE_FRAMING: usize = 32;
@@ -64,9 +64,9 @@ pub fn record_to_wire(key: Bytes, record: &Record) -> v1::Record {
 /// [`WireError::Field`] names the field and the limit.
 pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatch, WireError> {
     let (writes, events) = (request.writes, request.events);
-    at_most("writes", writes.len(), "elements", RECORD_WRITES_MAX)?;
-    at_most("events", events.len(), "elements", RECORD_WRITES_MAX)?;
-    let mut octets = 0;
+    check_limit("writes", writes.len(), "elements", RECORD_WRITES_MAX)?;
+    check_limit("events", events.len(), "elements", RECORD_WRITES_MAX)?;
+    let mut total_bytes = 0;
     for write in &writes {
         if write.key.is_empty() {
             return Err(invalid("key", "is empty".to_owned()));
@@ -76,18 +76,18 @@ pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatc
             return Err(invalid("key", problem.to_owned()));
         }
         let value = write.value.as_ref().map_or(0, Bytes::len);
-        at_most("key", write.key.len(), "octets", RECORD_KEY_MAX)?;
-        at_most("value", value, "octets", RECORD_VALUE_MAX)?;
-        octets += write.key.len() + value;
+        check_limit("key", write.key.len(), "octets", RECORD_KEY_MAX)?;
+        check_limit("value", value, "octets", RECORD_VALUE_MAX)?;
+        total_bytes += write.key.len() + value;
     }
-    at_most("writes", octets, "octets", RECORD_WRITE_BYTES_MAX)?;
+    check_limit("writes", total_bytes, "octets", RECORD_WRITE_BYTES_MAX)?;
     let batch = from_wire(v1::RecordsCommand { writes, events })?;
     let is_feedback = |event: &Event| matches!(event.kind, Kind::LateBounce | Kind::Complained);
     if !batch.events.iter().all(is_feedback) {
         let problem = "only late bounces and complaints can be written";
         return Err(invalid("events", problem.to_owned()));
     }
-    at_most(
+    check_limit(
         "request",
         to_wire(&batch).encoded_len(),
         "octets",
@@ -100,7 +100,7 @@ fn invalid(field: &'static str, problem: String) -> WireError {
     WireError::Field { field, problem }
 }
 
-fn at_most(field: &'static str, found: usize, unit: &str, max: usize) -> Result<(), WireError> {
+fn check_limit(field: &'static str, found: usize, unit: &str, max: usize) -> Result<(), WireError> {
     if found <= max {
         return Ok(());
     }
@@ -143,7 +143,7 @@ mod tests {
                 command: Command::Records(batch),
             };
             let context = encode(&facts);
-            assert!(context.len() <= CONTEXT_MAX && !carries_mail(&context));
+            assert!(context.len() <= CONTEXT_BYTES_MAX && !carries_mail(&context));
             assert_eq!(decode(&context, 5).unwrap(), facts);
             assert!(matches!(
                 decode(&context, 4),

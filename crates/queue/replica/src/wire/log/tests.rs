@@ -46,7 +46,7 @@ fn origin() -> impl Strategy<Value = Origin> {
     })
 }
 
-fn message() -> impl Strategy<Value = MessageFacts> {
+fn message() -> impl Strategy<Value = MessageEnvelope> {
     let items = vec((text(), vec(text(), 0..4)), 0..3);
     let ids = (ulid(), any::<[u8; 16]>(), -9..=9_i8, any::<[bool; 2]>());
     (
@@ -66,8 +66,8 @@ fn message() -> impl Strategy<Value = MessageFacts> {
                 origin,
                 arrived,
             )| {
-                // The later fields follow from the others: there and not there, in all
-                // combinations.
+                // Derive the optional fields from the generated values, so that every combination
+                // of present and absent occurs.
                 let owner = Owner {
                     tenant: tenant.clone(),
                     class: class.clone(),
@@ -77,7 +77,7 @@ fn message() -> impl Strategy<Value = MessageFacts> {
                     notify: Notify::from_bits(digest[0] % 9),
                     original: return_path.to_string(),
                 });
-                let item = |(to, recipients): (Arc<str>, Vec<_>)| ItemFacts {
+                let item = |(to, recipients): (Arc<str>, Vec<_>)| ItemEnvelope {
                     hold: Some(to.clone()).filter(|to| to.len() > 3),
                     destination: Destination::from_canonical(&to),
                     owner: (recipients.len() % 2 == 1).then(|| Arc::new(owner.clone())),
@@ -87,7 +87,7 @@ fn message() -> impl Strategy<Value = MessageFacts> {
                         .collect(),
                     recipients,
                 };
-                MessageFacts {
+                MessageEnvelope {
                     message,
                     tenant,
                     class,
@@ -133,8 +133,8 @@ fn append() -> impl Strategy<Value = Append> {
         |(facts, expires, notice, grant_to)| Append {
             facts,
             expires,
-            notice,
-            grant_to,
+            delay_notice_at: notice,
+            express_grants: grant_to,
         },
     )
 }
@@ -182,8 +182,8 @@ fn result() -> impl Strategy<Value = RecipientResult> {
         )
 }
 
-fn reports() -> impl Strategy<Value = Vec<Report>> {
-    let report = (message(), any::<u64>(), time()).prop_map(|(facts, offset, expires)| Report {
+fn reports() -> impl Strategy<Value = Vec<QueuedDsn>> {
+    let report = (message(), any::<u64>(), time()).prop_map(|(facts, offset, expires)| QueuedDsn {
         facts,
         offset,
         expires,
@@ -208,7 +208,7 @@ fn settle_item() -> impl Strategy<Value = SettleItem> {
                 session: LeaseSessionId(session),
                 release,
                 results,
-                retry,
+                retry_at: retry,
                 give_up,
                 reports,
             },
@@ -247,9 +247,9 @@ fn command() -> impl Strategy<Value = Command> {
                 sequence: u64::from(incarnation[0]),
                 incarnation,
                 boot_id,
-                past_dot,
+                final_dot_sent: past_dot,
                 handed_back,
-                retry,
+                retry_at: retry,
             },
         );
     let window = (vec(any::<u64>(), 0..3), batches(), batches()).prop_map(
@@ -290,7 +290,7 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(message, delayed, items, reports)| {
                 let item = |(number, recipients)| ReportedItem { number, recipients };
                 let items = items.into_iter().map(item).collect();
-                Command::Report(MessageReport {
+                Command::Report(MessageDsnCommand {
                     message,
                     delayed,
                     items,
@@ -298,7 +298,7 @@ fn command() -> impl Strategy<Value = Command> {
                 })
             }),
         (action, vec(item(), 0..3), text(), text()).prop_map(|(action, items, actor, reason)| {
-            Command::Admin(Admin {
+            Command::Admin(AdminItemsCommand {
                 action,
                 items,
                 actor,
@@ -329,7 +329,7 @@ proptest! {
     }
 
     #[test]
-    fn the_clock_offset_changes_no_fact(offset in any::<i64>(), command in command()) {
+    fn clock_offset_round_trips_without_changing_entry(offset in any::<i64>(), command in command()) {
         let facts = LogEntry { time: Timestamp(1), command };
         let context = encode_with_offset(&facts, offset);
         prop_assert_eq!(carries_mail(&context), carries_mail(&encode(&facts)));
@@ -338,7 +338,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_never_panics(bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_random_bytes_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes, STATE_MACHINE_VERSION);
         let _ = carries_mail(&bytes);
     }
@@ -370,7 +370,7 @@ fn wire_append(body: &'static [u8]) -> v1::AppendMessage {
     }
 }
 
-fn refused(change: impl FnOnce(&mut v1::MessageFacts)) -> String {
+fn validation_error(change: impl FnOnce(&mut v1::MessageFacts)) -> String {
     let mut append = wire_append(b"\r\nhello\r\n");
     change(append.facts.as_mut().unwrap());
     facts_from_append(append).unwrap_err().to_string()
@@ -382,40 +382,44 @@ fn validation_accepts_valid_and_names_invalid_field() {
     assert_eq!(facts.items[0].destination.as_str(), "example.net");
     assert_eq!(&body[..], b"\r\nhello\r\n");
 
-    assert!(refused(|f| f.tenant.clear()).starts_with("tenant: is empty"));
-    assert!(refused(|f| f.class = "x".repeat(64)).starts_with("class: has 64 octets"));
+    assert!(validation_error(|f| f.tenant.clear()).starts_with("tenant: is empty"));
+    assert!(validation_error(|f| f.class = "x".repeat(64)).starts_with("class: has 64 octets"));
     for priority in [10, -10, i32::MAX, i32::MIN] {
-        assert!(refused(|f| f.priority = priority).starts_with("priority"));
+        assert!(validation_error(|f| f.priority = priority).starts_with("priority"));
     }
-    assert!(refused(|f| f.items.clear()).starts_with("items"));
+    assert!(validation_error(|f| f.items.clear()).starts_with("items"));
     assert!(
-        refused(|f| f.items[0].destination = "a\0b".into()).starts_with("destination: holds NUL")
+        validation_error(|f| f.items[0].destination = "a\0b".into())
+            .starts_with("destination: holds NUL")
     );
-    assert!(refused(|f| f.items[0].recipients.clear()).starts_with("recipients: are 0"));
+    assert!(validation_error(|f| f.items[0].recipients.clear()).starts_with("recipients: are 0"));
     assert!(
-        refused(|f| f.items[0].recipients = vec![Default::default(); 101])
+        validation_error(|f| f.items[0].recipients = vec![Default::default(); 101])
             .starts_with("recipients: are 101")
     );
-    assert!(refused(|f| f.origin.as_mut().unwrap().meta = "m".repeat(513)).starts_with("meta"));
     assert!(
-        refused(|f| f.origin.as_mut().unwrap().message_id = "m".repeat(251))
+        validation_error(|f| f.origin.as_mut().unwrap().meta = "m".repeat(513)).starts_with("meta")
+    );
+    assert!(
+        validation_error(|f| f.origin.as_mut().unwrap().message_id = "m".repeat(251))
             .starts_with("message_id")
     );
-    assert!(refused(|f| f.size += 1).starts_with("size: says 10"));
+    assert!(validation_error(|f| f.size += 1).starts_with("size: says 10"));
     assert!(
-        refused(|f| f.digest = Bytes::from_static(&[0; 16]))
+        validation_error(|f| f.digest = Bytes::from_static(&[0; 16]))
             .starts_with("digest: is not the body's")
     );
     assert!(
-        refused(|f| f.message = Bytes::from_static(&[0; 15])).starts_with("message: has 15 octets")
+        validation_error(|f| f.message = Bytes::from_static(&[0; 15]))
+            .starts_with("message: has 15 octets")
     );
-    assert!(refused(|f| f.chunks = 1).starts_with("body: is present"));
+    assert!(validation_error(|f| f.chunks = 1).starts_with("body: is present"));
 }
 
 #[test]
 fn validation_rejects_oversized_context() {
     let many = |f: &mut v1::MessageFacts| f.items = vec![f.items[0].clone(); 8000];
-    assert!(refused(many).contains("too many recipients"));
+    assert!(validation_error(many).contains("too many recipients"));
 }
 
 #[test]
@@ -447,7 +451,7 @@ fn unknown_version_or_command_is_an_error() {
 }
 
 #[test]
-fn the_head_takes_no_room_in_the_chunks() {
+fn head_does_not_count_toward_chunk_size_limit() {
     const HEAD: &[u8] = b"Received: by relay.example\r\n";
     let accepted = |chunks: u32, content: u64| {
         let mut append = wire_append(HEAD);

@@ -4,8 +4,9 @@ use bytes::Bytes;
 use message::Ulid;
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    Admin, AdminAction, Append, Command, GrantBatch, ItemId, ItemTimer, LeaseBatch, LogEntry,
-    MessageFacts, OpenSession, Origin, RecipientResult, Report, SettleItem, Timestamp, Verdict,
+    AdminAction, AdminItemsCommand, Append, Command, GrantBatch, ItemId, ItemTimer, LeaseBatch,
+    LogEntry, MessageEnvelope, OpenSession, Origin, QueuedDsn, RecipientResult, SettleItem,
+    Timestamp, Verdict,
 };
 
 pub(super) fn entry(facts: &LogEntry) -> v1::LogEntry {
@@ -74,7 +75,7 @@ pub(super) fn item(id: &ItemId) -> v1::ItemRef {
 }
 
 /// Encodes `None` as 0, which is unambiguous because cluster time counts from the Unix epoch.
-fn optional(at: Option<Timestamp>) -> u64 {
+fn optional_timestamp_ms(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
 }
 
@@ -87,12 +88,12 @@ fn append(it: &Append) -> v1::AppendCommand {
     v1::AppendCommand {
         facts: Some(message(&it.facts)),
         expires_ms: it.expires.0,
-        notice_ms: optional(it.notice),
-        grant_to: it.grant_to.iter().map(grant).collect(),
+        notice_ms: optional_timestamp_ms(it.delay_notice_at),
+        grant_to: it.express_grants.iter().map(grant).collect(),
     }
 }
 
-pub(super) fn message(it: &MessageFacts) -> v1::MessageFacts {
+pub(super) fn message(it: &MessageEnvelope) -> v1::MessageFacts {
     v1::MessageFacts {
         message: ulid(it.message),
         tenant: it.tenant.to_string(),
@@ -114,7 +115,7 @@ pub(super) fn message(it: &MessageFacts) -> v1::MessageFacts {
     }
 }
 
-fn item_facts(it: &queue::ItemFacts) -> v1::ItemFacts {
+fn item_facts(it: &queue::ItemEnvelope) -> v1::ItemFacts {
     let recipients = it.recipients.iter().map(|to| v1::RecipientFacts {
         address: to.to_string(),
         dsn: None,
@@ -164,9 +165,9 @@ fn open_session(it: &OpenSession) -> v1::OpenSessionCommand {
         node: it.node.to_string(),
         incarnation: Bytes::copy_from_slice(&it.incarnation),
         boot_id: it.boot_id.to_string(),
-        past_dot: it.past_dot.iter().map(item).collect(),
+        past_dot: it.final_dot_sent.iter().map(item).collect(),
         handed_back: it.handed_back.iter().map(item).collect(),
-        retry_ms: it.retry.0,
+        retry_ms: it.retry_at.0,
         sequence: it.sequence,
     }
 }
@@ -197,7 +198,7 @@ fn settle_item(it: &SettleItem) -> v1::SettleItem {
         session: it.session.0,
         release: it.release,
         results: it.results.iter().map(result).collect(),
-        retry_ms: optional(it.retry),
+        retry_ms: optional_timestamp_ms(it.retry_at),
         reports: it.reports.iter().map(report).collect(),
         give_up: it.give_up,
     }
@@ -234,7 +235,7 @@ pub(super) fn result(it: &RecipientResult) -> v1::RecipientResult {
     }
 }
 
-fn report(it: &Report) -> v1::ReportFacts {
+fn report(it: &QueuedDsn) -> v1::ReportFacts {
     v1::ReportFacts {
         facts: Some(message(&it.facts)),
         offset: it.offset,
@@ -250,7 +251,7 @@ fn item_timer(it: &ItemTimer) -> v1::ItemTimerCommand {
     }
 }
 
-fn admin(it: &Admin) -> v1::AdminCommand {
+fn admin(it: &AdminItemsCommand) -> v1::AdminCommand {
     let action = match it.action {
         AdminAction::Hold => v1::AdminAction::Hold,
         AdminAction::Release => v1::AdminAction::Release,

@@ -1,18 +1,19 @@
 //! Validates append requests from edge nodes once, before they are proposed. `apply` and the row
 //! encoding rely on this.
 //!
-//! Together, the string limits keep a message's row below `state::ROW_MAX`.
+//! Together, the string limits keep a message's row below `state::ROW_BYTES_MAX`.
 
 use bytes::Bytes;
 use message::notify::{ENVID_BYTES_MAX, ORCPT_BYTES_MAX};
 use message::{MessageDsn, RecipientDsn};
 use prost::Message as _;
 use proto::v1;
-use queue::{MessageFacts, RECIPIENTS_PER_ITEM_MAX};
+use queue::{MessageEnvelope, RECIPIENTS_PER_ITEM_MAX};
 
-use super::{CONTEXT_MAX, WireError, from_wire};
+use super::{CONTEXT_BYTES_MAX, WireError, from_wire};
 
-/// Context bytes reserved for the leader's additions (times, lease grants, framing).
+/// Bytes of a log entry's encoded command that are reserved for the leader's additions: times,
+/// lease grants and framing.
 const CONTEXT_RESERVE: usize = 16 * 1024;
 
 /// Maximum bytes in a tenant or class. Both are Kubernetes names (RFC 1123 labels).
@@ -36,12 +37,12 @@ pub const META_MAX: usize = 512;
 /// Maximum bytes in a host, node or principal name.
 pub const NAME_MAX: usize = 255;
 
-/// Maximum bytes in the other origin fields (address, listener, TLS version and cipher) and in a
+/// Maximum bytes in a message's client address, listener name, TLS version or cipher, and in a
 /// traceparent (which has 55).
-pub const WORD_MAX: usize = 64;
+pub const SHORT_FIELD_MAX: usize = 64;
 
 /// Maximum bytes in the hold reason of a queue item that starts out held.
-pub const HOLD_MAX: usize = 200;
+pub const HOLD_REASON_MAX: usize = 200;
 
 /// Maximum size in bytes of an inline body, and of each chunk of a larger one. A Raft message holds
 /// a few of these; larger parts would delay small mail.
@@ -88,7 +89,7 @@ fn check_required_text(field: &'static str, value: &str, max: usize) -> Result<(
 /// # Errors
 /// [`WireError::Field`] names the field and the limit. Respond with `APPEND_OUTCOME_INVALID` and
 /// its text.
-pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Bytes), WireError> {
+pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageEnvelope, Bytes), WireError> {
     let facts = append
         .facts
         .ok_or_else(|| field_error("facts", "are missing"))?;
@@ -99,8 +100,8 @@ pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Byt
         .ok_or_else(|| field_error("origin", "is missing"))?;
     check_origin(origin)?;
     let length = facts.encoded_len();
-    if length > CONTEXT_MAX - CONTEXT_RESERVE {
-        let max = CONTEXT_MAX - CONTEXT_RESERVE;
+    if length > CONTEXT_BYTES_MAX - CONTEXT_RESERVE {
+        let max = CONTEXT_BYTES_MAX - CONTEXT_RESERVE;
         return Err(field_error(
             "facts",
             format!("have {length} octets, at most {max} are allowed: too many recipients"),
@@ -141,7 +142,7 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
     check_required_text("tenant", &facts.tenant, LABEL_MAX)?;
     check_required_text("class", &facts.class, LABEL_MAX)?;
     check_text("return_path", &facts.return_path, ADDRESS_MAX)?;
-    check_text("trace_context", &facts.trace_context, WORD_MAX)?;
+    check_text("trace_context", &facts.trace_context, SHORT_FIELD_MAX)?;
     if !(-PRIORITY_MAX..=PRIORITY_MAX).contains(&facts.priority) {
         return Err(field_error(
             "priority",
@@ -184,7 +185,7 @@ fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
         check_required_text("owner.class", &owner.class, LABEL_MAX)?;
         check_text("owner.principal", &owner.principal, NAME_MAX)?;
     }
-    check_text("hold", &item.hold, HOLD_MAX)?;
+    check_text("hold", &item.hold, HOLD_REASON_MAX)?;
     item.recipients.iter().try_for_each(check_recipient)
 }
 
@@ -201,16 +202,16 @@ fn check_origin(origin: &v1::Origin) -> Result<(), WireError> {
     check_text("message_id", &origin.message_id, MESSAGE_ID_MAX)?;
     check_text("tag", &origin.tag, TAG_MAX)?;
     check_text("meta", &origin.meta, META_MAX)?;
-    check_text("client_address", &origin.client_address, WORD_MAX)?;
+    check_text("client_address", &origin.client_address, SHORT_FIELD_MAX)?;
     check_text("helo", &origin.helo, NAME_MAX)?;
     check_text("principal", &origin.principal, NAME_MAX)?;
-    check_text("listener", &origin.listener, WORD_MAX)?;
-    check_text("tls_version", &origin.tls_version, WORD_MAX)?;
-    check_text("tls_cipher", &origin.tls_cipher, WORD_MAX)?;
+    check_text("listener", &origin.listener, SHORT_FIELD_MAX)?;
+    check_text("tls_version", &origin.tls_version, SHORT_FIELD_MAX)?;
+    check_text("tls_cipher", &origin.tls_cipher, SHORT_FIELD_MAX)?;
     check_text("edge", &origin.edge, NAME_MAX)
 }
 
-fn check_body(facts: &MessageFacts, body: &[u8]) -> Result<(), WireError> {
+fn check_body(facts: &MessageEnvelope, body: &[u8]) -> Result<(), WireError> {
     let length = body.len() as u64;
     if facts.chunks > 0 {
         if facts.head.is_none() {
@@ -248,8 +249,9 @@ fn check_body(facts: &MessageFacts, body: &[u8]) -> Result<(), WireError> {
     Ok(())
 }
 
-fn check_chunks(facts: &MessageFacts) -> Result<(), WireError> {
-    // The size includes the head, which is stored in the entry and not in a chunk.
+fn check_chunks(facts: &MessageEnvelope) -> Result<(), WireError> {
+    // The size includes the head (the header fields stored in the append entry itself), which is
+    // not part of any chunk.
     let head = facts.head.map_or(0, |head| u64::from(head.size));
     let content = facts.size.saturating_sub(head);
     if facts.chunks > CHUNKS_MAX || content > u64::from(facts.chunks) * BODY_PART_MAX {

@@ -18,8 +18,8 @@ pub fn destination(name: &str) -> Destination {
 }
 
 /// Builds a message with one item per (domain, recipient count) pair.
-pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageFacts {
-    let item = |(n, (domain, recipients)): (usize, &(&str, usize))| ItemFacts {
+pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
+    let item = |(n, (domain, recipients)): (usize, &(&str, usize))| ItemEnvelope {
         destination: destination(domain),
         recipients: (0..*recipients)
             .map(|r| Arc::from(format!("r{n}{r}@{domain}")))
@@ -28,7 +28,7 @@ pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageFacts {
         hold: None,
         dsn: Vec::new(),
     };
-    MessageFacts {
+    MessageEnvelope {
         message: id,
         tenant: "default".into(),
         class: "default".into(),
@@ -49,12 +49,12 @@ pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageFacts {
     }
 }
 
-pub fn append(facts: MessageFacts, expires: Timestamp) -> Append {
+pub fn append(facts: MessageEnvelope, expires: Timestamp) -> Append {
     Append {
         facts,
         expires,
-        notice: None,
-        grant_to: Vec::new(),
+        delay_notice_at: None,
+        express_grants: Vec::new(),
     }
 }
 
@@ -85,13 +85,13 @@ pub fn result(recipient: u32, verdict: Verdict) -> RecipientResult {
     }
 }
 
-pub fn report(id: Ulid) -> Report {
-    let facts = MessageFacts {
+pub fn report(id: Ulid) -> QueuedDsn {
+    let facts = MessageEnvelope {
         return_path: "".into(),
         size: 40,
         ..message(id, &[("example.com", 1)])
     };
-    Report {
+    QueuedDsn {
         facts,
         offset: 0,
         expires: Timestamp(u64::MAX / 2),
@@ -104,9 +104,9 @@ pub struct TestShard {
     pub rows: MemoryRows,
     pub index: u64,
     pub now: u64,
-    /// Every entry so far.
+    /// All entries applied so far, with their indexes.
     pub log: Vec<(u64, LogEntry)>,
-    /// Extents that were kept and not dropped.
+    /// The body extents that are currently referenced, by entry index and offset.
     pub bodies: BTreeMap<(u64, u64), Extent>,
 }
 
@@ -143,7 +143,7 @@ impl TestShard {
     }
 
     /// Asserts all invariants that hold between entries.
-    pub fn check(&mut self) {
+    pub fn check_invariants(&mut self) {
         let rows = &mut self.rows;
         let all = usize::MAX;
         let (mut due, mut inflight, mut held, mut timers) =
@@ -188,7 +188,7 @@ impl TestShard {
                 }
                 ItemState::Settled => assert!(item.unreported > 0, "{id:?} waits for no report"),
             }
-            let mut untold = 0;
+            let mut unreported = 0;
             let open = (0..item.recipients).filter(|number| {
                 let row = rows
                     .recipients()
@@ -197,29 +197,29 @@ impl TestShard {
                         number: *number,
                     })
                     .expect("a recipient's row");
-                untold += u32::from(row.unreported_since.is_some());
+                unreported += u32::from(row.unreported_since.is_some());
                 !row.is_ended()
             });
             let (open, settled) = (open.count(), item.state == ItemState::Settled);
-            // Once it is reported, the row of an expired recipient does not show that it ended: its
-            // item's state does.
+            // Once reported, an expired recipient's row no longer shows that it ended, so use the
+            // item's state instead.
             let open = if settled { 0 } else { open };
             assert_eq!(open, item.recipients_left as usize, "{id:?}");
-            assert_eq!(untold, item.unreported, "{id:?}");
+            assert_eq!(unreported, item.unreported, "{id:?}");
             assert_eq!(item.recipients_left == 0, settled, "{id:?}");
             let reported = reports.entry(id.message).or_default();
-            *reported = (reported.0 + untold, reported.1 + u32::from(settled));
+            *reported = (reported.0 + unreported, reported.1 + u32::from(settled));
             recipients += item.recipients as usize;
         }
         for (id, (recipients, items)) in reports {
             let message = rows.messages().get(&id).expect("an item has a message");
-            let untold = message.pending_dsn.map(|u| (u.recipients, u.items));
-            assert_eq!(untold, (recipients > 0).then_some((recipients, items)));
-            timers.extend(message.pending_dsn.map(|untold| TimerKey {
-                at: untold.due,
+            let unreported = message.pending_dsn.map(|u| (u.recipients, u.items));
+            assert_eq!(unreported, (recipients > 0).then_some((recipients, items)));
+            timers.extend(message.pending_dsn.map(|unreported| TimerKey {
+                at: unreported.due,
                 item: ItemId {
                     message: id,
-                    number: ItemId::REPORT,
+                    number: ItemId::DSN_TIMER,
                 },
             }));
         }
@@ -282,7 +282,7 @@ impl TestShard {
                 "{id:?} lives and is finished"
             );
         }
-        for (key, _) in rows.forgets().range(None, all) {
+        for (key, _) in rows.dedupe_expiries().range(None, all) {
             assert!(
                 rows.finished().get(&key.message).is_some(),
                 "{key:?} forgets nothing"

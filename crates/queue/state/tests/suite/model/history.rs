@@ -5,17 +5,17 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::{ItemState, MemoryRows, Rows, apply, apply_with_events};
 
-use super::{Model, Run, op, pause};
+use super::{Model, ModelRun, op, time_gap_ms};
 use crate::common::TestShard;
 
-fn queued(rows: &mut MemoryRows) -> Ledger {
+fn ledger_from_rows(rows: &mut MemoryRows) -> Ledger {
     let mut ledger = Ledger::default();
     for (id, row) in rows.recipients().range(None, usize::MAX) {
         let item = rows.items().get(&id.item).expect("a recipient has an item");
         if !row.is_ended() && item.state != ItemState::Settled {
             let item = (id.item.message, id.item.number);
             ledger
-                .open
+                .pending_recipients
                 .entry(item)
                 .or_default()
                 .push(row.address.clone());
@@ -32,14 +32,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn accepted_is_final_plus_waiting(ops in vec((op(), pause()), 1..60)) {
-        let mut run = Run { world: TestShard::new(), model: Model::default() };
+    fn events_account_for_every_recipient(ops in vec((op(), time_gap_ms()), 1..60)) {
+        let mut run = ModelRun { shard: TestShard::new(), model: Model::default() };
         for (op, pause) in &ops {
             run.step(op, *pause);
         }
         let (mut with, mut without) = (MemoryRows::default(), MemoryRows::default());
         let (mut events, mut ledger) = (Vec::new(), Ledger::default());
-        for (index, facts) in &run.world.log {
+        for (index, facts) in &run.shard.log {
             let first = events.len();
             let effects = apply_with_events(&mut with, 3, *index, facts, &mut events);
             prop_assert_eq!(effects, apply(&mut without, *index, facts));
@@ -48,7 +48,7 @@ proptest! {
                 prop_assert_eq!((event.id.shard, event.id.index, event.id.number), (3, *index, number));
                 prop_assert_eq!(ledger.apply(event), Ok(()));
             }
-            prop_assert_eq!(ledger.clone(), queued(&mut with));
+            prop_assert_eq!(ledger.clone(), ledger_from_rows(&mut with));
         }
     }
 }

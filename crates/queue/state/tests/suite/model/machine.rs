@@ -22,18 +22,18 @@ pub enum RecipientOutcome {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct ModelItem {
-    pub place: ModelState,
-    pub open: BTreeSet<u32>,
-    pub lost: u32,
-    pub mark: Option<AdminAction>,
-    pub noticed: bool,
+    pub state: ModelState,
+    pub unfinished: BTreeSet<u32>,
+    pub lost_attempts: u32,
+    pub pending_action: Option<AdminAction>,
+    pub delay_notified: bool,
     /// Failed recipients not yet reported to the sender.
     pub unreported: BTreeSet<u32>,
 }
 
 #[derive(Clone, Debug)]
 pub struct ModelMessage {
-    pub facts: MessageFacts,
+    pub facts: MessageEnvelope,
     pub appended: u64,
     pub expires: u64,
     pub notice: Option<u64>,
@@ -46,26 +46,26 @@ pub struct Model {
     pub index: u64,
     pub messages: BTreeMap<Ulid, ModelMessage>,
     pub items: BTreeMap<ItemId, ModelItem>,
-    /// Node and boot id, and the sequence of the request.
+    /// Lease sessions by ID, each with its node name, boot ID and request sequence number.
     pub sessions: BTreeMap<u64, ((String, String), u64)>,
     version: u32,
     pub chunks: BTreeMap<Ulid, (u32, u64)>,
     /// IDs of finished messages, with the time until which each must be retained.
     pub finished: BTreeMap<Ulid, u64>,
     /// The final outcome of each recipient.
-    pub fates: BTreeMap<(ItemId, u32), RecipientOutcome>,
+    pub recipient_outcomes: BTreeMap<(ItemId, u32), RecipientOutcome>,
     /// Every message that was created, with its recipients.
     pub created: BTreeMap<Ulid, Vec<(ItemId, u32)>>,
     /// Finished IDs that the real state machine retained before this entry. It may retain them
     /// longer than required.
-    pub remembered: BTreeSet<Ulid>,
+    pub retained_ids: BTreeSet<Ulid>,
     /// Messages with a failure that a late success undid.
     pub undone: BTreeSet<Ulid>,
     /// Messages with an item that an admin dropped while it only awaited its DSN.
     pub reports_dropped: BTreeSet<Ulid>,
-    /// Answers to the last Settle.
+    /// Outcomes of the last Settle command.
     pub outcomes: Vec<SettleOutcome>,
-    /// Grants so far, by item.
+    /// The `(session, token)` of every lease granted so far, by item.
     pub grants: BTreeMap<ItemId, Vec<(u64, u64)>>,
 }
 
@@ -75,22 +75,22 @@ impl Model {
         let message = self.messages.get(&id.message);
         let has_sender = message.is_some_and(|m| !m.report && !m.facts.return_path.is_empty());
         let item = self.items.get(&id);
-        let dropped = item.is_some_and(|item| item.mark == Some(AdminAction::Drop));
+        let dropped = item.is_some_and(|item| item.pending_action == Some(AdminAction::Drop));
         self.version >= 4 && has_sender && !dropped
     }
 
-    fn fate(&mut self, id: ItemId, recipient: u32, fate: RecipientOutcome) {
+    fn set_recipient_outcome(&mut self, id: ItemId, recipient: u32, fate: RecipientOutcome) {
         let needs_report = self.batches_failures(id) && fate == RecipientOutcome::Failed;
         if self
             .items
             .get_mut(&id)
-            .is_some_and(|item| item.open.remove(&recipient))
+            .is_some_and(|item| item.unfinished.remove(&recipient))
         {
             if let Some(item) = self.items.get_mut(&id).filter(|_| needs_report) {
                 item.unreported.insert(recipient);
             }
             assert_eq!(
-                self.fates.insert((id, recipient), fate),
+                self.recipient_outcomes.insert((id, recipient), fate),
                 None,
                 "{id:?} {recipient} met two fates"
             );
@@ -102,30 +102,34 @@ impl Model {
         let open = self
             .items
             .get(&id)
-            .map(|item| item.open.clone())
+            .map(|item| item.unfinished.clone())
             .unwrap_or_default();
         open.iter()
-            .for_each(|recipient| self.fate(id, *recipient, fate));
+            .for_each(|recipient| self.set_recipient_outcome(id, *recipient, fate));
         if let Some(item) = self
             .items
             .get_mut(&id)
             .filter(|_| fate == RecipientOutcome::Dropped)
         {
-            if item.place == ModelState::Settled {
+            if item.state == ModelState::Settled {
                 self.reports_dropped.insert(id.message);
             }
             item.unreported.clear();
         }
-        self.reap(id);
+        self.end_item_if_done(id);
         !open.is_empty()
     }
 
-    pub(super) fn reap(&mut self, id: ItemId) -> bool {
-        if !self.items.get(&id).is_some_and(|item| item.open.is_empty()) {
+    pub(super) fn end_item_if_done(&mut self, id: ItemId) -> bool {
+        if !self
+            .items
+            .get(&id)
+            .is_some_and(|item| item.unfinished.is_empty())
+        {
             return false;
         }
         if let Some(item) = self.items.get_mut(&id).filter(|i| !i.unreported.is_empty()) {
-            item.place = ModelState::Settled;
+            item.state = ModelState::Settled;
             return true;
         }
         self.items.remove(&id);
@@ -139,9 +143,10 @@ impl Model {
 
     pub(super) fn create(&mut self, message: ModelMessage, grants: &[ExpressGrant]) {
         let id = message.facts.message;
-        // An id that was forgotten is as good as new.
+        // An ID whose dedupe record has expired is treated as a new message.
         self.finished.remove(&id);
-        self.fates.retain(|(item, _), _| item.message != id);
+        self.recipient_outcomes
+            .retain(|(item, _), _| item.message != id);
         self.grants.retain(|item, _| item.message != id);
         let mut all = Vec::new();
         for (number, facts) in (0..).zip(&message.facts.items) {
@@ -161,11 +166,11 @@ impl Model {
             self.items.insert(
                 item,
                 ModelItem {
-                    place,
-                    open,
-                    lost: 0,
-                    mark: None,
-                    noticed: false,
+                    state: place,
+                    unfinished: open,
+                    lost_attempts: 0,
+                    pending_action: None,
+                    delay_notified: false,
                     unreported: BTreeSet::new(),
                 },
             );
@@ -187,31 +192,31 @@ impl Model {
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
-        match item.mark.take() {
+        match item.pending_action.take() {
             Some(AdminAction::Drop) => {
                 self.finish_remaining(id, RecipientOutcome::Dropped);
             }
-            Some(_) => item.place = ModelState::Held,
-            None => item.place = ModelState::Waiting(due.min(expires).max(now)),
+            Some(_) => item.state = ModelState::Held,
+            None => item.state = ModelState::Waiting(due.min(expires).max(now)),
         }
     }
 
-    fn lose(&mut self, id: ItemId, retry: u64) {
+    fn lose_attempt(&mut self, id: ItemId, retry: u64) {
         let now = self.now;
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
-        item.lost += 1;
-        if item.lost >= 5 && item.mark.is_none() {
-            item.place = ModelState::Held;
+        item.lost_attempts += 1;
+        if item.lost_attempts >= 5 && item.pending_action.is_none() {
+            item.state = ModelState::Held;
         } else {
-            let due = if item.lost == 1 { now } else { retry };
+            let due = if item.lost_attempts == 1 { now } else { retry };
             self.end_lease(id, due);
         }
     }
 
     /// Queues the bounces of an entry that failed some recipients of a message.
-    fn reports(&mut self, about: Option<ModelMessage>, reports: &[Report], failed: bool) {
+    fn reports(&mut self, about: Option<ModelMessage>, reports: &[QueuedDsn], failed: bool) {
         let Some(about) = about else { return };
         if !failed || self.version >= 4 {
             return;
@@ -219,8 +224,8 @@ impl Model {
         self.create_reports(&about, reports);
     }
 
-    pub(super) fn known(&self, id: Ulid) -> bool {
-        self.messages.contains_key(&id) || self.remembered.contains(&id)
+    pub(super) fn is_known(&self, id: Ulid) -> bool {
+        self.messages.contains_key(&id) || self.retained_ids.contains(&id)
     }
 
     pub fn apply(&mut self, index: u64, facts: &LogEntry) {
@@ -230,7 +235,7 @@ impl Model {
         match &facts.command {
             Command::Append(append) => self.append(append),
             Command::BodyChunk { message, seq, .. } => {
-                let known = self.known(*message);
+                let known = self.is_known(*message);
                 let have = self.chunks.get(message).map_or(0, |(have, _)| *have);
                 if !known && *seq == have {
                     self.chunks.insert(*message, (have + 1, self.now));
@@ -242,12 +247,12 @@ impl Model {
                     .retain(|id, (_, last)| !messages.contains(id) || *last + UPLOAD_IDLE_MS > now);
             }
             Command::OpenSession(open) => self.open(open),
-            Command::LeaseBatch(window) => self.window(window),
+            Command::LeaseBatch(window) => self.apply_lease_batch(window),
             Command::ExpireSession { session, retry } => {
                 if self.sessions.remove(&session.0).is_some() {
                     self.held_by(session.0)
                         .into_iter()
-                        .for_each(|id| self.lose(id, retry.0));
+                        .for_each(|id| self.lose_attempt(id, retry.0));
                 }
             }
             Command::Settle(items) => items.iter().for_each(|item| self.settle(item)),
@@ -265,7 +270,7 @@ impl Model {
     fn append(&mut self, append: &Append) {
         let id = append.facts.message;
         let upload = self.chunks.remove(&id);
-        if self.known(id) {
+        if self.is_known(id) {
             return;
         }
         if append.facts.chunks > 0 && upload.is_none_or(|(have, _)| have != append.facts.chunks) {
@@ -275,15 +280,15 @@ impl Model {
             facts: append.facts.clone(),
             appended: self.now,
             expires: append.expires.0,
-            notice: append.notice.map(|notice| notice.0),
+            notice: append.delay_notice_at.map(|notice| notice.0),
             report: false,
         };
-        self.create(message, &append.grant_to);
+        self.create(message, &append.express_grants);
     }
 
     fn held_by(&self, session: u64) -> Vec<ItemId> {
         let of =
-            |item: &ModelItem| matches!(item.place, ModelState::Leased(by, _) if by == session);
+            |item: &ModelItem| matches!(item.state, ModelState::Leased(by, _) if by == session);
         self.items
             .iter()
             .filter(|(_, item)| of(item))
@@ -307,23 +312,23 @@ impl Model {
         for session in older {
             self.sessions.remove(&session);
             for id in self.held_by(session) {
-                if open.past_dot.contains(&id) {
+                if open.final_dot_sent.contains(&id) {
                     let place = self.lease(id, self.index);
-                    self.items.get_mut(&id).expect("lives").place = place;
+                    self.items.get_mut(&id).expect("lives").state = place;
                 } else if open.handed_back.contains(&id) {
                     self.end_lease(id, self.now);
                 } else {
-                    self.lose(id, open.retry.0);
+                    self.lose_attempt(id, open.retry_at.0);
                 }
             }
         }
         self.sessions.insert(self.index, (name, sequence));
     }
 
-    fn window(&mut self, window: &LeaseBatch) {
+    fn apply_lease_batch(&mut self, window: &LeaseBatch) {
         for batch in &window.grants {
             for (id, _) in &batch.items {
-                let due = match self.items.get(id).map(|item| item.place) {
+                let due = match self.items.get(id).map(|item| item.state) {
                     Some(ModelState::Waiting(due))
                         if self.sessions.contains_key(&batch.session.0) =>
                     {
@@ -333,7 +338,7 @@ impl Model {
                 };
                 if due <= self.now {
                     let place = self.lease(*id, batch.session.0);
-                    self.items.get_mut(id).expect("lives").place = place;
+                    self.items.get_mut(id).expect("lives").state = place;
                 }
             }
         }
@@ -344,7 +349,7 @@ impl Model {
             model
                 .items
                 .get(&settle.item)
-                .map(|item| (item.place, (item.open.len(), item.unreported.len())))
+                .map(|item| (item.state, (item.unfinished.len(), item.unreported.len())))
         };
         let before = left(self);
         self.settle_item(settle);
@@ -369,45 +374,48 @@ impl Model {
             return;
         };
         let about = self.messages.get(&id.message).cloned();
-        let current = item.place == ModelState::Leased(settle.session.0, settle.token.0);
+        let current = item.state == ModelState::Leased(settle.session.0, settle.token.0);
         let mut failed = false;
         for result in &settle.results {
             let open = self
                 .items
                 .get(&id)
-                .is_some_and(|item| item.open.contains(&result.recipient));
+                .is_some_and(|item| item.unfinished.contains(&result.recipient));
             let late = (id, result.recipient);
             let undoes = !current && result.verdict == Verdict::Delivered;
             if let Some(item) = self.items.get_mut(&id).filter(|_| undoes)
                 && item.unreported.remove(&result.recipient)
             {
-                self.fates.insert(late, RecipientOutcome::Delivered);
+                self.recipient_outcomes
+                    .insert(late, RecipientOutcome::Delivered);
                 self.undone.insert(id.message);
             }
             match result.verdict {
-                Verdict::Delivered => self.fate(id, result.recipient, RecipientOutcome::Delivered),
+                Verdict::Delivered => {
+                    self.set_recipient_outcome(id, result.recipient, RecipientOutcome::Delivered)
+                }
                 Verdict::Failed if current => {
-                    self.fate(id, result.recipient, RecipientOutcome::Failed);
+                    self.set_recipient_outcome(id, result.recipient, RecipientOutcome::Failed);
                     failed |= open;
                 }
                 _ => {}
             }
         }
-        if self.reap(id) || !current {
+        if self.end_item_if_done(id) || !current {
             return self.reports(
                 about,
                 &settle.reports,
-                failed && item.mark != Some(AdminAction::Drop),
+                failed && item.pending_action != Some(AdminAction::Drop),
             );
         }
         if !settle.results.is_empty() {
-            self.items.get_mut(&id).expect("lives").lost = 0;
+            self.items.get_mut(&id).expect("lives").lost_attempts = 0;
         }
-        if settle.give_up && !settle.release && item.mark != Some(AdminAction::Drop) {
+        if settle.give_up && !settle.release && item.pending_action != Some(AdminAction::Drop) {
             failed |= self.finish_remaining(id, RecipientOutcome::Failed);
         } else {
-            match (settle.release, settle.retry) {
-                (true, Some(retry)) => self.lose(id, retry.0),
+            match (settle.release, settle.retry_at) {
+                (true, Some(retry)) => self.lose_attempt(id, retry.0),
                 (true, None) => self.end_lease(id, self.now),
                 (false, retry) => {
                     self.end_lease(id, retry.map_or(self.now + 300_000, |retry| retry.0))
@@ -417,7 +425,7 @@ impl Model {
         self.reports(
             about,
             &settle.reports,
-            failed && item.mark != Some(AdminAction::Drop),
+            failed && item.pending_action != Some(AdminAction::Drop),
         );
     }
 
@@ -427,7 +435,7 @@ impl Model {
             return;
         };
         let message = self.messages[&id.message].clone();
-        if !matches!(item.place, ModelState::Waiting(_)) {
+        if !matches!(item.state, ModelState::Waiting(_)) {
             return;
         }
         if timer.expire {
@@ -435,14 +443,14 @@ impl Model {
                 self.finish_remaining(id, RecipientOutcome::Failed);
                 self.reports(Some(message), &timer.reports, true);
             }
-        } else if !item.noticed
+        } else if !item.delay_notified
             && self.now
                 >= message
                     .notice
                     .unwrap_or(message.expires)
                     .min(message.expires)
         {
-            item.noticed = true;
+            item.delay_notified = true;
             self.create_reports(&message, &timer.reports);
         }
     }
@@ -452,22 +460,22 @@ impl Model {
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
-        match (action, item.place) {
-            (AdminAction::Hold, ModelState::Waiting(_)) => item.place = ModelState::Held,
-            (AdminAction::Hold, ModelState::Leased(..)) if item.mark.is_none() => {
-                item.mark = Some(action)
+        match (action, item.state) {
+            (AdminAction::Hold, ModelState::Waiting(_)) => item.state = ModelState::Held,
+            (AdminAction::Hold, ModelState::Leased(..)) if item.pending_action.is_none() => {
+                item.pending_action = Some(action)
             }
             (AdminAction::Release, ModelState::Held) => {
-                item.lost = 0;
+                item.lost_attempts = 0;
                 self.end_lease(id, now);
             }
             (AdminAction::Release, ModelState::Leased(..))
-                if item.mark == Some(AdminAction::Hold) =>
+                if item.pending_action == Some(AdminAction::Hold) =>
             {
-                item.mark = None
+                item.pending_action = None
             }
             (AdminAction::Retry, ModelState::Waiting(due)) if due > now => self.end_lease(id, now),
-            (AdminAction::Drop, ModelState::Leased(..)) => item.mark = Some(action),
+            (AdminAction::Drop, ModelState::Leased(..)) => item.pending_action = Some(action),
             (AdminAction::Drop, _) => {
                 self.finish_remaining(id, RecipientOutcome::Dropped);
             }

@@ -5,13 +5,13 @@ use queue::*;
 use super::machine::{Model, ModelMessage, ModelState};
 
 impl Model {
-    pub(super) fn create_reports(&mut self, about: &ModelMessage, reports: &[Report]) {
+    pub(super) fn create_reports(&mut self, about: &ModelMessage, reports: &[QueuedDsn]) {
         if about.report || about.facts.return_path.is_empty() {
             return;
         }
         for report in reports
             .iter()
-            .filter(|report| !self.known(report.facts.message))
+            .filter(|report| !self.is_known(report.facts.message))
             .collect::<Vec<_>>()
         {
             let message = ModelMessage {
@@ -25,7 +25,7 @@ impl Model {
         }
     }
 
-    pub(super) fn report(&mut self, report: &MessageReport) {
+    pub(super) fn report(&mut self, report: &MessageDsnCommand) {
         let Some(about) = self.messages.get(&report.message).cloned() else {
             return;
         };
@@ -38,7 +38,9 @@ impl Model {
             let row = self.items.get(&of(item));
             row.is_some_and(|row| match report.delayed {
                 true => {
-                    matches!(row.place, ModelState::Waiting(_)) && !row.noticed && self.now >= due
+                    matches!(row.state, ModelState::Waiting(_))
+                        && !row.delay_notified
+                        && self.now >= due
                 }
                 false => {
                     !item.recipients.is_empty()
@@ -55,14 +57,14 @@ impl Model {
                 continue;
             };
             if report.delayed {
-                row.noticed = true;
+                row.delay_notified = true;
                 continue;
             }
             item.recipients.iter().for_each(|n| {
                 row.unreported.remove(n);
             });
-            if row.place == ModelState::Settled {
-                self.reap(of(item));
+            if row.state == ModelState::Settled {
+                self.end_item_if_done(of(item));
             }
         }
         self.create_reports(&about, &report.reports);

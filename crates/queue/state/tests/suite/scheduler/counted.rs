@@ -1,4 +1,4 @@
-//! Rows that count how often items are looked up.
+//! A `Rows` wrapper that counts accesses to the item table.
 
 use bytes::Bytes;
 use message::{Destination, Ulid};
@@ -6,12 +6,12 @@ use queue::*;
 
 pub struct CountingRows<'a> {
     pub rows: &'a mut MemoryRows,
-    pub items: &'a mut usize,
+    pub item_lookups: &'a mut usize,
 }
 
 impl Rows for CountingRows<'_> {
     fn items(&mut self) -> &mut dyn Table<ItemId, Item> {
-        *self.items += 1;
+        *self.item_lookups += 1;
         self.rows.items()
     }
     fn shard(&self) -> ShardState {
@@ -38,11 +38,11 @@ impl Rows for CountingRows<'_> {
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
         self.rows.destinations()
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished> {
+    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
         self.rows.finished()
     }
-    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()> {
-        self.rows.forgets()
+    fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
+        self.rows.dedupe_expiries()
     }
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
         self.rows.uploads()

@@ -1,21 +1,22 @@
 //! A test leader for the scheduler tests: a shard and its pending proposals.
 
-use queue::scheduler::{Credit, Limits, Scheduler};
+use queue::scheduler::{CacheLimits, Credit, Scheduler};
 use queue::*;
 
 use super::counted::CountingRows;
 use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
 
-/// Bytes that each item charges to the credit.
-pub const SIZE: u64 = 100;
+/// Bytes that each test item consumes from a delivery node's flow-control credit.
+pub const ITEM_BYTES: u64 = 100;
 
-/// Credit that never runs out.
-pub const AMPLE: Credit = Credit {
+/// Flow-control credit that is large enough never to limit a pick.
+pub const AMPLE_CREDIT: Credit = Credit {
     items: 10_000,
     bytes: u64::MAX,
 };
 
-/// A tenant's lane of the class `default`.
+/// Returns the key of the lane (scheduling queue) for `tenant`'s mail to `domain`, in the class
+/// `default`.
 pub fn lane(tenant: &str, domain: &str) -> LaneKey {
     LaneKey {
         destination: destination(domain),
@@ -26,21 +27,21 @@ pub fn lane(tenant: &str, domain: &str) -> LaneKey {
 
 /// A leader: a shard, its scheduler, and grants that are proposed and not applied yet.
 pub struct Leader {
-    pub world: TestShard,
+    pub shard: TestShard,
     pub scheduler: Scheduler,
     pub proposed: Vec<(LeaseSessionId, Vec<ItemId>)>,
     pub appended: u128,
-    /// Rows whose tenant the scheduler has looked up.
+    /// Number of item rows that the scheduler has read to find their tenant.
     pub lookups: usize,
-    pub limits: Limits,
+    pub limits: CacheLimits,
 }
 
 impl Leader {
-    pub fn new(limits: Limits) -> Leader {
+    pub fn new(limits: CacheLimits) -> Leader {
         let mut world = TestShard::new();
         let scheduler = Scheduler::start(&mut world.rows, limits);
         Leader {
-            world,
+            shard: world,
             scheduler,
             proposed: Vec::new(),
             appended: 0,
@@ -50,11 +51,11 @@ impl Leader {
     }
 
     pub fn now(&self) -> Timestamp {
-        Timestamp(self.world.now)
+        Timestamp(self.shard.now)
     }
 
     pub fn apply(&mut self, command: Command) -> Vec<Effect> {
-        let effects = self.world.apply(command);
+        let effects = self.shard.apply(command);
         effects
             .iter()
             .for_each(|effect| self.scheduler.observe(effect));
@@ -69,12 +70,12 @@ impl Leader {
         self.append_with(&lane, priority, Vec::new())
     }
 
-    pub fn append_to(&mut self, lane: &LaneKey) -> ItemId {
+    pub fn append_to_lane(&mut self, lane: &LaneKey) -> ItemId {
         self.append_with(lane, 0, Vec::new())
     }
 
-    /// In every third message the item has an owner of its own, as when a message has recipients of
-    /// several tenants.
+    /// Appends a one-item message to `lane`. In every third message the item's owner differs from
+    /// the message's tenant, as when a message has recipients of several tenants.
     pub fn append_with(
         &mut self,
         lane: &LaneKey,
@@ -83,7 +84,7 @@ impl Leader {
     ) -> ItemId {
         self.appended += 1;
         let id = ulid(START_MS, self.appended);
-        let mut facts = MessageFacts {
+        let mut facts = MessageEnvelope {
             class: lane.class.clone(),
             tenant: lane.tenant.clone(),
             priority,
@@ -98,7 +99,7 @@ impl Leader {
             facts.items[0].owner = Some(owner.into());
         }
         self.apply(Command::Append(Box::new(Append {
-            grant_to,
+            express_grants: grant_to,
             ..append(facts, Timestamp(u64::MAX))
         })));
         ItemId {
@@ -107,18 +108,18 @@ impl Leader {
         }
     }
 
-    pub fn open(&mut self, node: &str, classes: &[&str]) -> LeaseSessionId {
+    pub fn open_session(&mut self, node: &str, classes: &[&str]) -> LeaseSessionId {
         let open = OpenSession {
             node: node.into(),
             incarnation: [0; 16],
             sequence: 0,
             boot_id: "boot".into(),
-            past_dot: Vec::new(),
+            final_dot_sent: Vec::new(),
             handed_back: Vec::new(),
-            retry: self.now().plus(60_000),
+            retry_at: self.now().plus(60_000),
         };
         self.apply(Command::OpenSession(open));
-        let session = LeaseSessionId(self.world.index);
+        let session = LeaseSessionId(self.shard.index);
         self.scheduler.connect(
             session,
             classes.iter().map(|class| (*class).into()).collect(),
@@ -129,17 +130,17 @@ impl Leader {
     pub fn load(&mut self) {
         let now = self.now();
         let mut rows = CountingRows {
-            rows: &mut self.world.rows,
-            items: &mut self.lookups,
+            rows: &mut self.shard.rows,
+            item_lookups: &mut self.lookups,
         };
         while self.scheduler.load(&mut rows, now) {}
     }
 
-    /// Lets time pass until the survey has ended.
-    pub fn survey(&mut self) {
+    /// Advances time until the scheduler has finished its background scan of due items on disk.
+    pub fn finish_survey(&mut self) {
         self.load();
         while let Some(next) = self.scheduler.next_survey() {
-            self.world.now = self.world.now.max(next.0);
+            self.shard.now = self.shard.now.max(next.0);
             self.load();
         }
     }
@@ -148,12 +149,12 @@ impl Leader {
     /// lost.
     pub fn fail_over(&mut self) {
         self.proposed.clear();
-        self.scheduler = Scheduler::start(&mut self.world.rows, self.limits);
+        self.scheduler = Scheduler::start(&mut self.shard.rows, self.limits);
     }
 
     pub fn lane_of(&mut self, item: ItemId) -> Option<LaneKey> {
-        let row = self.world.rows.items().get(&item)?;
-        let message = self.world.rows.messages().get(&item.message)?;
+        let row = self.shard.rows.items().get(&item)?;
+        let message = self.shard.rows.messages().get(&item.message)?;
         Some(row.lane(&message))
     }
 
@@ -174,10 +175,10 @@ impl Leader {
         self.pick_within(session, Credit { items, bytes })
     }
 
-    /// Picks items within `credit`, at [`SIZE`] bytes each.
+    /// Picks items within `credit`, at [`ITEM_BYTES`] bytes each.
     pub fn pick_within(&mut self, session: LeaseSessionId, credit: Credit) -> Vec<ItemId> {
         let now = self.now();
-        let picked = self.scheduler.pick(now, session, credit, |_| SIZE);
+        let picked = self.scheduler.pick(now, session, credit, |_| ITEM_BYTES);
         if !picked.is_empty() {
             self.proposed.push((session, picked.clone()));
         }
@@ -199,7 +200,7 @@ impl Leader {
     }
 
     pub fn leased(&mut self) -> Vec<(ItemId, LeaseSessionId, LeaseToken)> {
-        let rows = self.world.rows.inflight().range(None, usize::MAX);
+        let rows = self.shard.rows.inflight().range(None, usize::MAX);
         rows.into_iter()
             .map(|((session, item), row)| (item, session, row.token))
             .collect()
@@ -221,7 +222,7 @@ impl Leader {
             session,
             release: false,
             results: vec![result(0, verdict)],
-            retry,
+            retry_at: retry,
             give_up: false,
             reports: Vec::new(),
         }]));

@@ -4,22 +4,23 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use queue::LaneKey;
-use queue::scheduler::{Credit, Limits};
+use queue::scheduler::{CacheLimits, Credit};
 
-use super::leader::{SIZE, lane};
+use super::leader::{ITEM_BYTES, lane};
 
 const DOMAINS: &[&str] = &["a.example", "a.example", "b.example", "c.example"];
 const CLASSES: &[&str] = &["bulk", "default", "default"];
 const TENANTS: &[&str] = &["bank", "news", "shop"];
 
-/// Memory that is often full.
-pub const TIGHT: Limits = Limits {
+/// Scheduler limits so small that the shard-wide limit on items in memory is often reached.
+pub const TIGHT_LIMITS: CacheLimits = CacheLimits {
     per_lane: 6,
     per_shard: 16,
 };
 
-/// Lanes are often full, and memory never is.
-pub const ROOMY: Limits = Limits {
+/// Scheduler limits under which the per-lane limit on items in memory is often reached, but the
+/// shard-wide limit never is.
+pub const ROOMY_LIMITS: CacheLimits = CacheLimits {
     per_lane: 4,
     per_shard: 1_000,
 };
@@ -27,14 +28,15 @@ pub const ROOMY: Limits = Limits {
 #[derive(Clone, Debug)]
 pub enum Op {
     Append(LaneKey, i8),
-    /// Messages of these tenants, in this order, for the lane's destination and class.
+    /// Appends one message for each listed tenant, in order, with the lane's destination and class.
     Campaign(LaneKey, Vec<&'static str>),
     Express(usize, LaneKey),
     Open(usize),
     Expire(usize),
     Disconnect(usize),
     Pick(usize, Credit),
-    /// A pick with ample credit, after the survey has ended.
+    /// Finishes the background scan of due items, then picks items for the node with unlimited
+    /// credit.
     Serve(usize),
     Commit,
     Drop,
@@ -47,7 +49,8 @@ pub enum Op {
         n: usize,
         action: u8,
     },
-    /// Applies to the lane's whole destination, as do the next two variants.
+    /// Sets how many unsettled items the node accepts for the lane's destination. Like `Busy` and
+    /// `EndBusy`, it applies to the whole destination.
     Window(usize, LaneKey, u32),
     Busy(usize, LaneKey, u64),
     EndBusy(LaneKey),
@@ -57,9 +60,10 @@ pub enum Op {
     NewLeader,
 }
 
-/// Generates credit, sometimes with so few bytes that a lane's share is one or two items.
+/// Generates flow-control credit, sometimes with so few bytes that each lane can get only one or
+/// two items.
 fn credit() -> impl Strategy<Value = Credit> {
-    let bytes = prop_oneof![Just(u64::MAX), 1..SIZE * 12];
+    let bytes = prop_oneof![Just(u64::MAX), 1..ITEM_BYTES * 12];
     (1..8usize, bytes).prop_map(|(items, bytes)| Credit { items, bytes })
 }
 

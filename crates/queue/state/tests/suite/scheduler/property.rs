@@ -1,26 +1,29 @@
-//! The scheduler against the state machine: what it picks is due and waits; windows, Busy and parks
-//! hold; memory is bounded; nothing is picked twice, no lane hides another, and everything is
-//! picked in the end.
+//! Property test of the scheduler against the queue state machine.
+//!
+//! Picked items must be due and waiting. Per-destination windows, busy destinations and paused
+//! lanes are respected, and memory is bounded. No item is picked twice, no lane starves another,
+//! and every item is eventually picked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use message::Destination;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use queue::scheduler::{Credit, SURVEY_EVERY_MS, WINDOW_ITEMS};
+use queue::scheduler::{Credit, SURVEY_INTERVAL_MS, WINDOW_ITEMS};
 use queue::*;
 
-use super::leader::{AMPLE, Leader, SIZE};
-use super::ops::{Op, ROOMY, TIGHT, op};
+use super::leader::{AMPLE_CREDIT, ITEM_BYTES, Leader};
+use super::ops::{Op, ROOMY_LIMITS, TIGHT_LIMITS, op};
 use crate::common::{START_MS, keys, ulid};
 
-/// Only the first node takes all classes.
+/// Returns the mail classes that a test node accepts. Node 0 gets an empty list, which means all
+/// classes.
 fn classes(node: usize) -> &'static [&'static str] {
     if node == 0 { &[] } else { &["default"] }
 }
 
 /// The test's model of the constraints that the scheduler must respect.
-struct Run {
+struct SchedulerModel {
     leader: Leader,
     sessions: [Option<LeaseSessionId>; 2],
     windows: BTreeMap<(usize, Destination), u32>,
@@ -28,15 +31,15 @@ struct Run {
     parks: BTreeMap<(usize, LaneKey), Timestamp>,
 }
 
-impl Run {
+impl SchedulerModel {
     fn session(&self, node: usize) -> LeaseSessionId {
         self.sessions[node].unwrap_or(LeaseSessionId(u64::MAX))
     }
 
     fn open(&mut self, node: usize) {
         let name = format!("node-{node}");
-        self.sessions[node] = Some(self.leader.open(&name, classes(node)));
-        self.forget(node);
+        self.sessions[node] = Some(self.leader.open_session(&name, classes(node)));
+        self.clear_constraints(node);
     }
 
     fn connect(&mut self, node: usize) {
@@ -46,15 +49,16 @@ impl Run {
         }
     }
 
-    /// Clears the node's windows, busy states and parks.
-    fn forget(&mut self, node: usize) {
+    /// Removes the node's per-destination windows, busy destinations and paused lanes from the
+    /// model.
+    fn clear_constraints(&mut self, node: usize) {
         self.windows.retain(|(of, _), _| *of != node);
         self.busy.retain(|(of, _), _| *of != node);
         self.parks.retain(|(of, _), _| *of != node);
     }
 
     /// How many unsettled items of the lane the node wants now.
-    fn wants(&self, node: usize, lane: &LaneKey) -> usize {
+    fn allowed_in_flight(&self, node: usize, lane: &LaneKey) -> usize {
         let to = (node, lane.destination.clone());
         let paused = self
             .busy
@@ -68,7 +72,7 @@ impl Run {
     }
 
     /// Returns the node's leased and proposed item counts, by lane.
-    fn held(&mut self, node: usize) -> BTreeMap<LaneKey, usize> {
+    fn in_flight_by_lane(&mut self, node: usize) -> BTreeMap<LaneKey, usize> {
         let session = self.session(node);
         let leased = self.leader.leased().into_iter();
         let mut items: Vec<ItemId> = leased.filter(|g| g.1 == session).map(|g| g.0).collect();
@@ -86,10 +90,10 @@ impl Run {
         proposed.flat_map(|(_, items)| items.clone()).collect()
     }
 
-    /// The lanes with an item that was due by then and is not picked.
-    fn waiting(&mut self, by: Timestamp) -> BTreeSet<LaneKey> {
+    /// Returns the lanes that have an item due at or before `by` that has not been picked.
+    fn lanes_with_due_items(&mut self, by: Timestamp) -> BTreeSet<LaneKey> {
         let proposed = self.proposed();
-        let all = keys(self.leader.world.rows.due().range(None, usize::MAX));
+        let all = keys(self.leader.shard.rows.due().range(None, usize::MAX));
         all.into_iter()
             .filter(|key| key.due <= by && !proposed.contains(&key.item))
             .flat_map(|key| self.leader.lane_of(key.item))
@@ -107,10 +111,10 @@ impl Run {
             Op::Campaign(mut lane, tenants) => {
                 for tenant in tenants {
                     lane.tenant = tenant.into();
-                    leader.append_to(&lane);
+                    leader.append_to_lane(&lane);
                 }
             }
-            Op::Express(node, lane) => self.express(node, lane),
+            Op::Express(node, lane) => self.append_with_grant(node, lane),
             Op::Open(node) => self.open(node),
             Op::Expire(node) => {
                 if let Some(session) = self.sessions[node].take() {
@@ -124,7 +128,7 @@ impl Run {
                 self.connect(node);
             }
             Op::Pick(node, credit) => self.pick(node, credit),
-            Op::Serve(node) => self.serve(node),
+            Op::Serve(node) => self.check_no_starvation(node),
             Op::Commit => leader.commit(),
             Op::Drop => {
                 for item in leader.proposed.pop().into_iter().flat_map(|p| p.1) {
@@ -144,8 +148,8 @@ impl Run {
             }
             Op::Admin { n, action } => {
                 use AdminAction::*;
-                let all = keys(leader.world.rows.items().range(None, usize::MAX));
-                leader.apply(Command::Admin(Admin {
+                let all = keys(leader.shard.rows.items().range(None, usize::MAX));
+                leader.apply(Command::Admin(AdminItemsCommand {
                     action: [Hold, Release, Retry, Drop][action as usize],
                     items: Vec::from_iter(all.get(n % all.len().max(1)).copied()),
                     actor: "".into(),
@@ -153,7 +157,9 @@ impl Run {
                 }));
             }
             Op::Window(node, LaneKey { destination, .. }, items) => {
-                leader.scheduler.window(sessions[node], &destination, items);
+                leader
+                    .scheduler
+                    .set_window(sessions[node], &destination, items);
                 self.windows.insert((node, destination), items);
             }
             Op::Busy(node, LaneKey { destination, .. }, ms) => {
@@ -173,34 +179,37 @@ impl Run {
                 self.parks.insert((node, lane), until);
             }
             Op::Load => leader.load(),
-            Op::Sleep(ms) => leader.world.now += ms,
+            Op::Sleep(ms) => leader.shard.now += ms,
             Op::NewLeader => {
                 leader.fail_over();
                 for node in 0..2 {
-                    self.forget(node);
+                    self.clear_constraints(node);
                     self.connect(node);
                 }
             }
         }
         let max = self.leader.limits.per_shard;
-        assert!(self.leader.scheduler.heads() <= max + max / 8);
+        assert!(self.leader.scheduler.cached_item_count() <= max + max / 8);
     }
 
-    fn express(&mut self, node: usize, lane: LaneKey) {
+    fn append_with_grant(&mut self, node: usize, lane: LaneKey) {
         let (session, now) = (self.session(node), self.leader.now());
         if !self
             .leader
             .scheduler
-            .can_grant_on_append(session, &lane, now, AMPLE)
+            .can_grant_on_append(session, &lane, now, AMPLE_CREDIT)
         {
             return;
         }
         assert!(
-            !self.waiting(now).contains(&lane),
+            !self.lanes_with_due_items(now).contains(&lane),
             "something waits before it"
         );
-        let held = self.held(node).remove(&lane).unwrap_or(0);
-        assert!(held < self.wants(node, &lane), "{lane:?} is not wanted");
+        let held = self.in_flight_by_lane(node).remove(&lane).unwrap_or(0);
+        assert!(
+            held < self.allowed_in_flight(node, &lane),
+            "{lane:?} is not wanted"
+        );
         let item = ItemId {
             message: ulid(START_MS, self.leader.appended + 1),
             number: 0,
@@ -211,7 +220,9 @@ impl Run {
             deadline: now.plus(600_000),
         };
         let leader = &mut self.leader;
-        leader.scheduler.reserve(session, item, lane.clone(), SIZE);
+        leader
+            .scheduler
+            .reserve(session, item, lane.clone(), ITEM_BYTES);
         leader.append_with(&lane, 0, vec![grant]);
     }
 
@@ -219,38 +230,44 @@ impl Run {
         let mut seen = self.proposed();
         let picked = self.leader.pick_within(self.session(node), credit);
         assert!(picked.len() <= credit.items);
-        let held = self.held(node);
+        let held = self.in_flight_by_lane(node);
         for item in picked {
             assert!(seen.insert(item), "{item:?} picked twice");
             let lane = self.leader.lane_of(item).expect("picked what lives");
-            let row = self.leader.world.rows.items().get(&item).expect("lives");
+            let row = self.leader.shard.rows.items().get(&item).expect("lives");
             let ItemState::Waiting { due } = row.state else {
                 panic!("{item:?} does not wait")
             };
             assert!(due <= self.leader.now(), "picked before it is due");
             assert!(
-                held[&lane] <= self.wants(node, &lane),
+                held[&lane] <= self.allowed_in_flight(node, &lane),
                 "{lane:?} is not wanted"
             );
         }
     }
 
-    /// While memory has room, the node gets an item of every lane that it wants, whatever waits in
-    /// the others.
-    fn serve(&mut self, node: usize) {
-        self.leader.survey();
-        // Rows of the present minute may be late.
-        let waiting = self.waiting(Timestamp(self.leader.world.now / 60_000 * 60_000 - 1));
-        self.pick(node, AMPLE);
+    /// Picks with unlimited credit and asserts that no lane starves: unless the scheduler's memory
+    /// can fill up, the node gets an item from every lane that it accepts.
+    fn check_no_starvation(&mut self, node: usize) {
+        self.leader.finish_survey();
+        // Items due in the current minute may be loaded late, so check only earlier ones.
+        let waiting =
+            self.lanes_with_due_items(Timestamp(self.leader.shard.now / 60_000 * 60_000 - 1));
+        self.pick(node, AMPLE_CREDIT);
         // A proposed grant counts against the window even if its item has since been deleted.
         let mut proposed = self.proposed().into_iter();
-        if self.leader.limits != ROOMY || proposed.any(|item| self.leader.lane_of(item).is_none()) {
+        if self.leader.limits != ROOMY_LIMITS
+            || proposed.any(|item| self.leader.lane_of(item).is_none())
+        {
             return;
         }
-        let held = self.held(node);
+        let held = self.in_flight_by_lane(node);
         for lane in waiting {
             let served = held.contains_key(&lane);
-            assert!(served || self.wants(node, &lane) == 0, "{lane:?} waits");
+            assert!(
+                served || self.allowed_in_flight(node, &lane) == 0,
+                "{lane:?} waits"
+            );
         }
     }
 
@@ -261,7 +278,7 @@ impl Run {
         }
         for _ in 0..1_000 {
             self.leader.load();
-            self.pick(0, AMPLE);
+            self.pick(0, AMPLE_CREDIT);
             let proposed = !self.leader.proposed.is_empty();
             while !self.leader.proposed.is_empty() {
                 self.leader.commit();
@@ -274,8 +291,8 @@ impl Run {
             if !idle {
                 continue;
             }
-            let Some((key, _)) = self.leader.world.rows.due().range(None, 1).pop() else {
-                assert_eq!(self.leader.scheduler.heads(), 0);
+            let Some((key, _)) = self.leader.shard.rows.due().range(None, 1).pop() else {
+                assert_eq!(self.leader.scheduler.cached_item_count(), 0);
                 return;
             };
             // The scheduler must wake when the first item is due, or within that minute if the item
@@ -285,17 +302,17 @@ impl Run {
             let pauses = self.busy.values().chain(self.parks.values()).copied();
             let others = [
                 Timestamp((key.minute + 1) * 60_000 - 1),
-                self.leader.now().plus(SURVEY_EVERY_MS),
+                self.leader.now().plus(SURVEY_INTERVAL_MS),
             ];
             assert!(
                 Some(wake) <= pauses.chain(others).max(),
                 "sleeps until {wake:?}, {key:?} is due"
             );
-            self.leader.world.now = self.leader.world.now.max(wake.0);
+            self.leader.shard.now = self.leader.shard.now.max(wake.0);
         }
         panic!(
             "left waiting: {:?}",
-            self.leader.world.rows.due().range(None, 9)
+            self.leader.shard.rows.due().range(None, 9)
         );
     }
 }
@@ -305,8 +322,8 @@ proptest! {
 
     #[test]
     fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(op(), 1..150)) {
-        let mut run = Run {
-            leader: Leader::new(if roomy { ROOMY } else { TIGHT }),
+        let mut run = SchedulerModel {
+            leader: Leader::new(if roomy { ROOMY_LIMITS } else { TIGHT_LIMITS }),
             sessions: [None, None],
             windows: BTreeMap::new(),
             busy: BTreeMap::new(),

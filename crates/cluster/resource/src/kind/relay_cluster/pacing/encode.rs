@@ -9,7 +9,7 @@ use crate::kind::Switch;
 use crate::pacing::Pacing;
 use crate::reply_rule::{CodePattern, parse_phrase};
 use crate::shared_limits;
-use crate::validate::{bounded, parse_any_domain, parse_label};
+use crate::validate::{check_bounds, parse_any_domain, parse_label};
 
 /// Maximum providers per RelayCluster. Few receivers are large enough to need an entry.
 const PROVIDERS_MAX: usize = 128;
@@ -19,14 +19,15 @@ const SUFFIXES_MAX: usize = 64;
 const MESSAGES_PER_CONNECTION_MAX: u32 = 10_000;
 /// Maximum tenant entries: about as many as fit in the cluster's document.
 const TENANTS_MAX: usize = 512;
-/// Maximum tenant weight. A competing tenant of weight 1 still gets a thousandth.
+/// Maximum scheduling weight of a tenant. A competing tenant of weight 1 still gets a thousandth of
+/// the throughput.
 const WEIGHT_MAX: u32 = 1000;
 /// Maximum reply rules per RelayCluster. Each rejection is compared with all of them.
 const RULES_MAX: usize = 128;
-/// Maximum reply codes per rule: about as many as SMTP has for failures.
+/// Maximum reply codes per reply rule: about the number of failure codes in SMTP.
 const CODES_MAX: usize = 16;
 /// Maximum enhanced status codes, and phrases, per rule: enough for a provider's whole list.
-const ALTERNATIVES_MAX: usize = 64;
+const PATTERNS_PER_RULE_MAX: usize = 64;
 /// Maximum pause: one day. Mail bounces after a few days and should get several attempts first.
 const PAUSE_SECONDS_MAX: u32 = 86_400;
 
@@ -48,7 +49,7 @@ pub(crate) fn pacing_body(
         without_built_in_replies: spec.built_in_replies == Switch::Disabled,
         ..PacingBody::default()
     };
-    let mut owners = built_in_owners(spec, built_in);
+    let mut owners = built_in_providers_by_suffix(spec, built_in);
     for (n, one) in spec.providers.iter().enumerate() {
         let field = format!("spec.pacing.providers[{n}]");
         if one.mx.is_empty() && built_in.provider(&one.name).is_none() {
@@ -57,14 +58,14 @@ pub(crate) fn pacing_body(
                 one.name,
                 provider_names(built_in).join(", ")
             );
-            check.fault(format!("{field}.mx"), text);
+            check.add_error(format!("{field}.mx"), text);
         }
         body.providers
-            .push(provider(check, &field, one, &mut owners));
+            .push(encode_provider(check, &field, one, &mut owners));
     }
     for (n, one) in spec.tenants.iter().enumerate() {
         let field = format!("spec.pacing.tenants[{n}]");
-        body.tenants.push(tenant(check, &field, one));
+        body.tenants.push(encode_tenant(check, &field, one));
     }
     let mut known = provider_names(built_in);
     known.extend(spec.providers.iter().map(|one| one.name.as_str()));
@@ -72,7 +73,8 @@ pub(crate) fn pacing_body(
     known.dedup();
     for (n, one) in spec.replies.iter().enumerate() {
         let field = format!("spec.pacing.replies[{n}]");
-        body.replies.push(rule(check, &field, one, &known));
+        body.replies
+            .push(encode_reply_rule(check, &field, one, &known));
     }
     body
 }
@@ -90,25 +92,26 @@ fn check_names<'a>(
 ) {
     if all.len() > max {
         let text = format!("{} entries; at most {max}", all.len());
-        check.fault(format!("spec.pacing.{list}"), text);
+        check.add_error(format!("spec.pacing.{list}"), text);
     }
     let mut seen = HashSet::new();
     for (n, name) in all.enumerate() {
         let field = format!("spec.pacing.{list}[{n}].name");
-        check.value(&field, parse_label(name));
+        check.ok_or_record(&field, parse_label(name));
         if !seen.insert(name) {
             let text = format!("`{name}` is in this list twice; rename one entry, or remove it");
-            check.fault(field, text);
+            check.add_error(field, text);
         }
     }
 }
 
 /// Maps each MX suffix to its provider's name.
-type Owners = HashMap<String, String>;
+type ProviderBySuffix = HashMap<String, String>;
 
-/// The suffixes of the built-in providers whose `mx` is not replaced.
-fn built_in_owners(spec: &PacingSpec, built_in: &Pacing) -> Owners {
-    let mut owners = Owners::new();
+/// Maps each MX suffix of the built-in providers to its provider's name, skipping providers whose
+/// `mx` is overridden in `spec`.
+fn built_in_providers_by_suffix(spec: &PacingSpec, built_in: &Pacing) -> ProviderBySuffix {
+    let mut owners = ProviderBySuffix::new();
     for known in built_in.providers() {
         let mut declared = spec.providers.iter();
         if !declared.any(|one| *one.name == *known.name && !one.mx.is_empty()) {
@@ -119,14 +122,14 @@ fn built_in_owners(spec: &PacingSpec, built_in: &Pacing) -> Owners {
     owners
 }
 
-fn provider(
+fn encode_provider(
     check: &mut Validator,
     field: &str,
     spec: &MailboxProviderSpec,
-    owners: &mut Owners,
+    owners: &mut ProviderBySuffix,
 ) -> ProviderBody {
     let list = format!("{field}.mx");
-    let mut mx = check.each(&list, SUFFIXES_MAX, &spec.mx, |text| parse_suffix(text));
+    let mut mx = check.parse_each(&list, SUFFIXES_MAX, &spec.mx, |text| parse_suffix(text));
     mx.sort_unstable();
     mx.dedup();
     for suffix in &mx {
@@ -137,12 +140,12 @@ fn provider(
                 "{suffix} belongs to the provider {owner} already; write `name: {owner}` to change that provider, or give it an mx \
                  without this suffix"
             );
-            check.fault(list.as_str(), text);
+            check.add_error(list.as_str(), text);
         }
     }
     if let Some(messages) = spec.messages_per_connection {
-        let messages = bounded(messages, 1, MESSAGES_PER_CONNECTION_MAX);
-        check.value(&format!("{field}.messagesPerConnection"), messages);
+        let messages = check_bounds(messages, 1, MESSAGES_PER_CONNECTION_MAX);
+        check.ok_or_record(&format!("{field}.messagesPerConnection"), messages);
     }
     ProviderBody {
         name: spec.name.clone(),
@@ -165,9 +168,9 @@ fn parse_suffix(text: &str) -> Result<String, InvalidSuffix> {
     parse_any_domain(bare.unwrap_or(text)).map_err(|_| InvalidSuffix { input: text.into() })
 }
 
-fn tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> TenantBody {
-    let weight = bounded(spec.weight, 1, WEIGHT_MAX);
-    check.value(&format!("{field}.weight"), weight);
+fn encode_tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> TenantBody {
+    let weight = check_bounds(spec.weight, 1, WEIGHT_MAX);
+    check.ok_or_record(&format!("{field}.weight"), weight);
     TenantBody {
         name: spec.name.clone(),
         weight: spec.weight,
@@ -175,7 +178,12 @@ fn tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> Tenant
     }
 }
 
-fn rule(check: &mut Validator, field: &str, spec: &ReplyRuleSpec, known: &[&str]) -> ReplyRuleBody {
+fn encode_reply_rule(
+    check: &mut Validator,
+    field: &str,
+    spec: &ReplyRuleSpec,
+    known: &[&str],
+) -> ReplyRuleBody {
     let under = |name: &str| format!("{field}.{name}");
     if let Some(name) = spec.provider.as_deref()
         && !known.contains(&name)
@@ -184,24 +192,24 @@ fn rule(check: &mut Validator, field: &str, spec: &ReplyRuleSpec, known: &[&str]
             "`{name}` is no known provider; add it to spec.pacing.providers, or write one of {}",
             known.join(", ")
         );
-        check.fault(under("provider"), text);
+        check.add_error(under("provider"), text);
     }
-    let codes = check.each(&under("codes"), CODES_MAX, &spec.codes, |text| {
+    let codes = check.parse_each(&under("codes"), CODES_MAX, &spec.codes, |text| {
         CodePattern::parse_reply_code(text)
     });
     let field_of_enhanced = under("enhanced");
-    let enhanced = check.each(
+    let enhanced = check.parse_each(
         &field_of_enhanced,
-        ALTERNATIVES_MAX,
+        PATTERNS_PER_RULE_MAX,
         &spec.enhanced,
         |text| CodePattern::parse_enhanced_code(text),
     );
     let has_a_code = |one: &CodePattern| codes.iter().any(|code| code.shares_class_with(one));
     if !codes.is_empty() && !enhanced.is_empty() && !enhanced.iter().any(has_a_code) {
         let text = "no reply can match: an enhanced status code begins with the same digit as its reply code; change codes or enhanced";
-        check.fault(field_of_enhanced, text);
+        check.add_error(field_of_enhanced, text);
     }
-    let phrases = check.each(&under("text"), ALTERNATIVES_MAX, &spec.text, |text| {
+    let phrases = check.parse_each(&under("text"), PATTERNS_PER_RULE_MAX, &spec.text, |text| {
         parse_phrase(text)
     });
     let action = spec.action;
@@ -210,18 +218,18 @@ fn rule(check: &mut Validator, field: &str, spec: &ReplyRuleSpec, known: &[&str]
         let text = format!(
             "{action:?} needs codes, enhanced or text: without them all deferred mail would be returned"
         );
-        check.fault(under("action"), text);
+        check.add_error(under("action"), text);
     }
     if let Some(seconds) = spec.pause_seconds {
         let field = under("pauseSeconds");
         if action.default_pause().is_some() {
-            check.value(&field, bounded(seconds, 1, PAUSE_SECONDS_MAX));
+            check.ok_or_record(&field, check_bounds(seconds, 1, PAUSE_SECONDS_MAX));
         } else {
             let text = format!(
                 "{action:?} has no pause; remove this field, or write SlowDown, PauseProvider or \
                  PauseSender"
             );
-            check.fault(field, text);
+            check.add_error(field, text);
         }
     }
     ReplyRuleBody {

@@ -11,7 +11,7 @@ use super::*;
 use crate::route::site::Site;
 
 const NODES: u64 = 6;
-/// Items that wait for each node.
+/// Number of queued items per simulated node.
 const ITEMS: u32 = 2_000;
 /// The per-site connection limit of a node.
 const CONNECTIONS_MAX: u32 = 20;
@@ -27,8 +27,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(750);
 /// together.
 const SPREAD_MIN: Duration = Duration::from_secs(10);
 
-/// The queue of a site with one host.
-fn site(host: &str, limits: Arc<Limits>, now: Instant) -> Arc<NextHopQueue> {
+/// Returns the next-hop queue for a single MX host.
+fn mx_next_hop(host: &str, limits: Arc<Limits>, now: Instant) -> Arc<NextHopQueue> {
     let host = MxHost {
         preference: 10,
         host: host.to_owned(),
@@ -38,8 +38,9 @@ fn site(host: &str, limits: Arc<Limits>, now: Instant) -> Arc<NextHopQueue> {
     NextHopQueue::new(via, CONNECTIONS_MAX, limits, Arc::default(), now)
 }
 
-/// A simulated delivery node. Its connections use the next hop like those in `worker.rs`.
-struct Node {
+/// A simulated delivery node. Its connections call the next-hop queue as real connection workers
+/// do.
+struct SimulatedNode {
     next_hop: Arc<NextHopQueue>,
     rng: SmallRng,
     /// Items that are back in the shard's queue.
@@ -50,27 +51,27 @@ struct Node {
     established: u32,
     offers: u32,
     failed_dials: u32,
-    most_connections: u32,
+    peak_connections: u32,
     /// When the first connection was established.
     reconnected_at: Option<Instant>,
     /// The numbers of the items that the host accepted.
-    taken: Vec<u32>,
+    delivered: Vec<u32>,
 }
 
-impl Node {
-    fn new(seed: u64, now: Instant) -> Node {
-        Node {
-            next_hop: site("mx.away.test", Arc::default(), now),
+impl SimulatedNode {
+    fn new(seed: u64, now: Instant) -> SimulatedNode {
+        SimulatedNode {
+            next_hop: mx_next_hop("mx.away.test", Arc::default(), now),
             rng: SmallRng::seed_from_u64(seed),
-            queued: (0..ITEMS).map(work).collect(),
+            queued: (0..ITEMS).map(test_item).collect(),
             busy_until: now,
             dialing: 0,
             established: 0,
             offers: 0,
             failed_dials: 0,
-            most_connections: 0,
+            peak_connections: 0,
             reconnected_at: None,
-            taken: Vec::new(),
+            delivered: Vec::new(),
         }
     }
 
@@ -89,8 +90,11 @@ impl Node {
                 false => self.fail(now),
             }
         }
-        assert_eq!(self.next_hop.open(), self.dialing + self.established);
-        self.most_connections = self.most_connections.max(self.next_hop.open());
+        assert_eq!(
+            self.next_hop.open_connections(),
+            self.dialing + self.established
+        );
+        self.peak_connections = self.peak_connections.max(self.next_hop.open_connections());
     }
 
     /// Leases all queued items to the node.
@@ -108,16 +112,16 @@ impl Node {
     fn fail(&mut self, now: Instant) {
         self.failed_dials += 1;
         if !self.next_hop.record_connect_failure(false, now) {
-            let chance: u8 = self.rng.random();
+            let jitter: u8 = self.rng.random();
             match self
                 .next_hop
-                .record_failure(PauseCause::Unreachable, "gone", now, chance)
+                .record_failure(PauseCause::Unreachable, "gone", now, jitter)
             {
                 Some(pause) => {
                     self.busy_until = now + pause.duration;
                     self.queued.extend(self.next_hop.drain());
-                    // An item that was in flight meanwhile causes no dial.
-                    let late = self.next_hop.enqueue(work(ITEMS), now);
+                    // An item that arrives during the backoff must not start a connection.
+                    let late = self.next_hop.enqueue(test_item(ITEMS), now);
                     assert!(matches!(late, Enqueued::Dead(..)), "{late:?}");
                 }
                 None => self.queued.extend(self.next_hop.pop()),
@@ -135,15 +139,15 @@ impl Node {
     }
 
     fn serve(&mut self, now: Instant) {
-        let Some((work, _pass)) = self.next_hop.next(false, now) else {
+        let Some((work, _pass)) = self.next_hop.next_sendable(false, now) else {
             self.established -= 1;
             return self.end(false, now);
         };
-        self.taken.push(work.item.number);
+        self.delivered.push(work.item.number);
         self.dialing += u32::from(self.next_hop.record_transaction(true, now));
     }
 
-    /// A connection's task ends, and may start others.
+    /// Ends a simulated connection task and starts any replacements that the next hop requests.
     fn end(&mut self, is_dialing: bool, now: Instant) {
         self.dialing += u32::from(self.next_hop.connection_ended(is_dialing, now));
         self.dialing += u32::from(self.next_hop.connection_closed(now));
@@ -152,7 +156,10 @@ impl Node {
     /// Asserts slow start: one connection at first, and another after about as many successes as
     /// there are connections.
     fn assert_slow_start(&self) {
-        let (open, successes) = (self.next_hop.open() as usize, self.taken.len());
+        let (open, successes) = (
+            self.next_hop.open_connections() as usize,
+            self.delivered.len(),
+        );
         let needed: usize = (1..open.saturating_sub(1)).sum();
         assert!(
             open <= 1 + successes && needed <= successes,
@@ -165,7 +172,9 @@ impl Node {
 fn long_outage_backs_off_and_avoids_thundering_herd() {
     let mut now = Instant::now();
     let returned = now + OUTAGE;
-    let mut nodes: Vec<Node> = (0..NODES).map(|seed| Node::new(seed, now)).collect();
+    let mut nodes: Vec<SimulatedNode> = (0..NODES)
+        .map(|seed| SimulatedNode::new(seed, now))
+        .collect();
     while now < returned {
         nodes.iter_mut().for_each(|node| node.step(false, now));
         now += STEP;
@@ -175,7 +184,9 @@ fn long_outage_backs_off_and_avoids_thundering_herd() {
     println!("outage: dials of each node in the hour {dials:?}, for {offers} offers of an item");
     assert!(dials.iter().all(|one| DIALS_IN_OUTAGE.contains(one)));
 
-    let is_done = |node: &Node| node.taken.len() >= ITEMS as usize && node.next_hop.open() == 0;
+    let is_done = |node: &SimulatedNode| {
+        node.delivered.len() >= ITEMS as usize && node.next_hop.open_connections() == 0
+    };
     while !nodes.iter().all(is_done) {
         assert!(now < returned + PAUSE_MAX * 2, "items are left");
         for node in &mut nodes {
@@ -184,7 +195,7 @@ fn long_outage_backs_off_and_avoids_thundering_herd() {
         }
         now += STEP;
     }
-    let after = |node: &Node| node.reconnected_at.unwrap() - returned;
+    let after = |node: &SimulatedNode| node.reconnected_at.unwrap() - returned;
     let mut reconnected_at: Vec<Duration> = nodes.iter().map(after).collect();
     reconnected_at.sort_unstable();
     println!(
@@ -196,17 +207,17 @@ fn long_outage_backs_off_and_avoids_thundering_herd() {
     assert!(reconnected_at.windows(2).all(|two| two[0] < two[1]));
     assert!(last - first >= SPREAD_MIN && last <= PAUSE_MAX);
     for mut node in nodes {
-        assert_eq!(node.most_connections, CONNECTIONS_MAX);
+        assert_eq!(node.peak_connections, CONNECTIONS_MAX);
         assert!(node.queued.is_empty() && node.next_hop.is_empty());
-        node.taken.sort_unstable();
+        node.delivered.sort_unstable();
         assert!(
-            node.taken.into_iter().eq(0..ITEMS),
+            node.delivered.into_iter().eq(0..ITEMS),
             "not each item was taken once"
         );
     }
 }
 
-const LIMITED: &str = "\
+const RATE_LIMITED_CLUSTER_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayCluster
 metadata: {name: relay}
@@ -215,21 +226,26 @@ spec:
 ";
 
 #[test]
-fn a_metered_site_sends_only_while_it_has_a_share() {
-    let catalog = resource::load_dir(vec![("relay.yaml".into(), LIMITED.into())]).unwrap();
+fn rate_limited_next_hop_needs_a_valid_share() {
+    let catalog = resource::load_dir(vec![(
+        "relay.yaml".into(),
+        RATE_LIMITED_CLUSTER_YAML.into(),
+    )])
+    .unwrap();
     let (limits, now) = (Arc::new(Limits::default()), Instant::now());
     limits.apply_catalog(&catalog);
-    let next_hop = site("mx.big-mail.test", limits, now);
+    let next_hop = mx_next_hop("mx.big-mail.test", limits, now);
     for number in 0..10 {
-        let enqueued = next_hop.enqueue(work(number), now);
+        let enqueued = next_hop.enqueue(test_item(number), now);
         assert!(matches!(enqueued, Enqueued::Waits), "{enqueued:?}");
     }
     assert_eq!(next_hop.wake_connections(now), 0);
-    assert!(next_hop.next(true, now).is_none());
+    assert!(next_hop.next_sendable(true, now).is_none());
 
     let demand = next_hop.demand(now).expect("the allocator hears of it");
     assert_eq!((demand.open, demand.flows[0].waiting), (0, 10));
-    // All answers are to this one report.
+    // Simulates an allocator response to the report above, granting two connections and `count`
+    // message permits.
     let answer = |count: u32, at: Instant| {
         let tenant = demand.flows[0].tenant.clone();
         let share = v1::SiteShare {
@@ -238,7 +254,7 @@ fn a_metered_site_sends_only_while_it_has_a_share() {
             permits: vec![v1::Permits { tenant, count }],
             binding: None,
         };
-        next_hop.apply(share, now, at);
+        next_hop.apply_share(share, now, at);
     };
     answer(0, now);
     assert_eq!(next_hop.wake_connections(now), 2);
@@ -246,20 +262,30 @@ fn a_metered_site_sends_only_while_it_has_a_share() {
         assert!(next_hop.may_dial(false, now));
         next_hop.set_established(true, now);
     }
-    assert!(next_hop.next(true, now).is_none(), "a slot is no permit");
+    assert!(
+        next_hop.next_sendable(true, now).is_none(),
+        "a slot is no permit"
+    );
     answer(1, now);
-    assert!(next_hop.next(true, now).is_some());
-    assert!(next_hop.next(true, now).is_none(), "the permit is spent");
+    assert!(next_hop.next_sendable(true, now).is_some());
+    assert!(
+        next_hop.next_sendable(true, now).is_none(),
+        "the permit is spent"
+    );
 
     let end = now + pacing::SHARE_LIFETIME;
     answer(2, end - STEP);
-    assert!(next_hop.next(false, end - STEP).is_some());
-    // The second permit is fresh, but its rate-limit share has expired.
-    assert!(next_hop.next(true, end).is_none());
+    assert!(next_hop.next_sendable(false, end - STEP).is_some());
+    // The second message permit was granted recently, but it is unusable because the node's share
+    // of the limit has expired.
+    assert!(next_hop.next_sendable(true, end).is_none());
     assert!(next_hop.exceeds_share(end) && !next_hop.may_dial(true, end));
     for _ in 0..2 {
         assert!(!next_hop.connection_ended(false, end) && !next_hop.connection_closed(end));
     }
-    assert_eq!((next_hop.wake_connections(end), next_hop.open()), (0, 0));
+    assert_eq!(
+        (next_hop.wake_connections(end), next_hop.open_connections()),
+        (0, 0)
+    );
     assert_eq!(next_hop.drain().len(), 8);
 }

@@ -1,0 +1,445 @@
+//! Tracks a node's documents and builds a [`Catalog`] from them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::account::{Account, normalize_username};
+use crate::addresses::AddressPattern;
+use crate::applied_pool::AppliedPool;
+use crate::ca_bundle::CaBundle;
+use crate::catalog::{AllowedSender, Catalog, DkimSettings, Principal};
+pub use crate::decode::Key;
+use crate::decode::{self, Cluster, DecodeError, DecodedAccount, Domain, read};
+use crate::document::{CaBundleBody, DocumentKey, DocumentKind, DomainBody};
+use crate::kind::DEFAULT_CLASS;
+use crate::route::{RetiredRoute, RetiredSender};
+use crate::seal::Sealed;
+use crate::sink::Sink;
+use crate::target::qualified_name;
+use crate::token_issuer::{self, TokenIssuer};
+use crate::wildcard::{Declarations, DomainDeclaration, EVERY_DOMAIN};
+
+/// A node's decoded documents. An unusable update is rejected and the previous version is kept.
+#[derive(Clone, Debug, Default)]
+pub struct Documents {
+    clusters: BTreeMap<DocumentKey, Cluster>,
+    domains: BTreeMap<DocumentKey, Domain>,
+    /// Removed domains kept for queued mail, with their retirement time in Unix milliseconds.
+    retired: BTreeMap<DocumentKey, (Domain, u64)>,
+    keys: BTreeMap<DocumentKey, Key>,
+    accounts: BTreeMap<DocumentKey, DecodedAccount>,
+    credentials: BTreeMap<DocumentKey, Sealed>,
+    issuers: BTreeMap<DocumentKey, TokenIssuer>,
+    pools: BTreeMap<DocumentKey, AppliedPool>,
+    sinks: BTreeMap<DocumentKey, Arc<Sink>>,
+    sink_secrets: BTreeMap<DocumentKey, Sealed>,
+    /// CA bundles, each with a flag for whether a DeliveryPool references it
+    /// ([`CaBundleBody::of_pool`]).
+    ca_bundles: BTreeMap<DocumentKey, (CaBundle, bool)>,
+}
+
+/// Previous versions of the changed domains and accounts, for rollback on a name conflict.
+#[derive(Default)]
+struct PreviousVersions {
+    domains: BTreeMap<DocumentKey, Option<Domain>>,
+    accounts: BTreeMap<DocumentKey, Option<DecodedAccount>>,
+}
+
+impl Documents {
+    /// Applies upserts and deletes. Returns the rejected documents with reasons; their previous
+    /// versions are kept.
+    pub fn apply_changes(
+        &mut self,
+        upserts: impl IntoIterator<Item = (DocumentKey, Bytes)>,
+        deletes: impl IntoIterator<Item = DocumentKey>,
+    ) -> Vec<(DocumentKey, String)> {
+        for key in deletes {
+            self.remove(&key);
+        }
+        let mut rejected = Vec::new();
+        let mut changed = PreviousVersions::default();
+        for (key, body) in upserts {
+            if let Err(error) = self.upsert(&key, &body, &mut changed) {
+                rejected.push((key, error.to_string()));
+            }
+        }
+        let domains = reject_duplicates(&mut self.domains, changed.domains, |domain| {
+            domain.domain.to_string()
+        });
+        let accounts = reject_duplicates(&mut self.accounts, changed.accounts, |login| {
+            normalize_username(&login.username)
+        });
+        rejected.extend(domains.into_iter().chain(accounts));
+        rejected
+    }
+
+    fn upsert(
+        &mut self,
+        key: &DocumentKey,
+        body: &[u8],
+        changed: &mut PreviousVersions,
+    ) -> Result<(), DecodeError> {
+        match key.kind {
+            DocumentKind::RelayCluster => {
+                let cluster = decode::cluster(read(body)?)?;
+                self.clusters.insert(key.clone(), cluster);
+            }
+            DocumentKind::DkimKey => {
+                let signing_key = decode::signing_key(read(body)?)?;
+                self.keys.insert(key.clone(), signing_key);
+            }
+            DocumentKind::Credential => {
+                let credential = decode::credential(read(body)?);
+                self.credentials.insert(key.clone(), credential);
+            }
+            DocumentKind::EdgePool | DocumentKind::DeliveryPool => {
+                self.pools
+                    .insert(key.clone(), AppliedPool::read(key, body)?);
+                // Every node uses the first pool by name, regardless of arrival order.
+                let mut same = self.pools.keys().filter(|other| other.kind == key.kind);
+                if let (Some(first), Some(second)) = (same.next(), same.next()) {
+                    return Err(DecodeError::SecondPool {
+                        used: first.clone().into(),
+                        ignored: second.clone().into(),
+                    });
+                }
+            }
+            DocumentKind::EventSink => {
+                let sink = Sink::from_body(key, read(body)?)?;
+                self.sinks.insert(key.clone(), Arc::new(sink));
+            }
+            DocumentKind::SinkSecret => {
+                let sealed = decode::credential(read(body)?);
+                self.sink_secrets.insert(key.clone(), sealed);
+            }
+            DocumentKind::CaBundle => {
+                let body: CaBundleBody = read(body)?;
+                let bundle = (body.certificates.into(), body.of_pool);
+                self.ca_bundles.insert(key.clone(), bundle);
+            }
+            DocumentKind::TokenIssuer => {
+                let issuer = token_issuer::from_body(read(body)?)?;
+                self.issuers.insert(key.clone(), issuer);
+            }
+            DocumentKind::SubmissionAccount => {
+                let login = decode::decode_account(read(body)?)?;
+                let former = self.accounts.insert(key.clone(), login);
+                changed.accounts.entry(key.clone()).or_insert(former);
+            }
+            DocumentKind::RelayDomain => {
+                let mut body: DomainBody = read(body)?;
+                if let Some(retired) = body.retired.take() {
+                    body.domain = retired.domain;
+                    (body.inbound, body.outbound) = (retired.inbound, retired.outbound);
+                    let former = (decode::domain(body)?, retired.since_ms);
+                    self.retired.insert(key.clone(), former);
+                    self.domains.remove(key);
+                    return Ok(());
+                }
+                let domain = decode::domain(body)?;
+                self.retired.remove(key);
+                let former = self.domains.insert(key.clone(), domain);
+                changed.domains.entry(key.clone()).or_insert(former);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a document.
+    fn remove(&mut self, key: &DocumentKey) {
+        match key.kind {
+            DocumentKind::RelayCluster => drop(self.clusters.remove(key)),
+            DocumentKind::RelayDomain => {
+                self.domains.remove(key);
+                self.retired.remove(key);
+            }
+            DocumentKind::DkimKey => drop(self.keys.remove(key)),
+            DocumentKind::SubmissionAccount => drop(self.accounts.remove(key)),
+            DocumentKind::Credential => drop(self.credentials.remove(key)),
+            DocumentKind::EdgePool | DocumentKind::DeliveryPool => drop(self.pools.remove(key)),
+            DocumentKind::TokenIssuer => drop(self.issuers.remove(key)),
+            DocumentKind::EventSink => drop(self.sinks.remove(key)),
+            DocumentKind::SinkSecret => drop(self.sink_secrets.remove(key)),
+            DocumentKind::CaBundle => drop(self.ca_bundles.remove(key)),
+        }
+    }
+
+    /// The keys of all documents.
+    pub fn document_keys(&self) -> impl Iterator<Item = &DocumentKey> {
+        self.clusters
+            .keys()
+            .chain(self.domains.keys())
+            .chain(self.retired.keys())
+            .chain(self.keys.keys())
+            .chain(self.accounts.keys())
+            .chain(self.credentials.keys())
+            .chain(self.issuers.keys())
+            .chain(self.pools.keys())
+            .chain(self.sinks.keys())
+            .chain(self.sink_secrets.keys())
+            .chain(self.ca_bundles.keys())
+    }
+
+    /// Returns the DKIM signing keys, still encrypted.
+    pub fn signing_keys(&self) -> impl Iterator<Item = (&DocumentKey, &Key)> {
+        self.keys.iter()
+    }
+
+    /// Returns the sealed smart host credentials ([`crate::seal::SealContext::credential`]).
+    pub fn credentials(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
+        self.credentials.iter()
+    }
+
+    /// Returns the webhooks' secrets, still encrypted.
+    pub fn sink_secrets(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
+        self.sink_secrets.iter()
+    }
+
+    /// Builds the catalog. `base` provides the settings of the node's own pool.
+    pub fn catalog(&self, base: &Catalog) -> Catalog {
+        let mut catalog = Catalog {
+            outdated: base.outdated.clone(),
+            edge: base.edge.clone(),
+            edge_hostname: base.edge_hostname.clone(),
+            delivery_hostname: base.delivery_hostname.clone(),
+            delivery: base.delivery.clone(),
+            smart_hosts: base.smart_hosts.clone(),
+            ca_bundles: base.ca_bundles.clone(),
+            sinks: self.sinks.values().cloned().collect(),
+            ..Catalog::default()
+        };
+        self.pools
+            .values()
+            .for_each(|pool| pool.apply_to(&mut catalog));
+        for (key, (bundle, of_pool)) in &self.ca_bundles {
+            let name = qualified_name(&key.namespace, &key.name);
+            catalog.pool_ca_names.extend(of_pool.then(|| name.clone()));
+            catalog.ca_bundles.insert(name, Some(bundle.clone()));
+        }
+        catalog.cluster_namespace = self.clusters.keys().next().map(|key| key.namespace.clone());
+        // There should be one cluster document. With two, every node uses the first by name.
+        if let Some(cluster) = self.clusters.values().next() {
+            catalog.resolvers = cluster.resolvers.clone();
+            catalog.retry = cluster.retry.clone().unwrap_or_default();
+            catalog.log_addresses = cluster.log_addresses;
+            catalog.hostname = cluster.hostname.clone();
+            catalog.private_token_endpoints = cluster.private_token_endpoints;
+            catalog.recipient_restrictions = cluster.recipient_restrictions.clone();
+            catalog.events = cluster.events;
+            catalog.suppression = cluster.suppression;
+            catalog.sink_networks = cluster.sink_networks.clone();
+            catalog.pacing = cluster.pacing.clone();
+            catalog.next_hop_networks = cluster.next_hop_networks.clone();
+            catalog.token_lifetime_max = cluster.token_lifetime_max;
+        }
+        catalog.token_issuer = self.issuers.values().next().cloned();
+        let mut declared = Declarations::default();
+        for domain in self.domains.values() {
+            declared.add(DomainDeclaration {
+                domain: domain.domain.clone(),
+                tenant: domain.tenant.clone(),
+                inbound: domain.inbound.is_some(),
+                outbound: domain.outbound.is_some(),
+            });
+            if let Some(inbound) = &domain.inbound {
+                catalog
+                    .inbound
+                    .insert(domain.domain.clone(), inbound.clone());
+            }
+            let Some(outbound) = &domain.outbound else {
+                continue;
+            };
+            catalog
+                .dkim
+                .extend(outbound.sign.map(|defer_without| DkimSettings {
+                    tenant: outbound.tenant.clone(),
+                    domain: domain.domain.clone(),
+                    keys: Vec::new(),
+                    defer_without_key: defer_without,
+                    sign_headers: outbound.sign_headers.clone(),
+                }));
+            let allowed_senders = outbound.networks.iter().map(|network| AllowedSender {
+                network: *network,
+                principal: Principal {
+                    tenant: outbound.tenant.clone(),
+                    class: outbound.class.clone(),
+                    name: format!("network {network} of {}", domain.domain).into(),
+                    domain: domain.domain.clone(),
+                    messages_per_hour: outbound.limits.messages,
+                    recipients_per_hour: outbound.limits.recipients,
+                },
+            });
+            catalog.allowed_senders.extend(allowed_senders);
+            if !outbound.smart_hosts.is_empty() {
+                let hosts = outbound.smart_hosts.clone();
+                catalog
+                    .smart_hosts_by_domain
+                    .insert(domain.domain.clone(), hosts);
+            }
+        }
+        catalog.declarations = Arc::new(declared);
+        for domain in self.domains.values() {
+            if let Some(outbound) = &domain.outbound
+                && let Some(path) = &outbound.return_path
+            {
+                catalog.add_return_path(&domain.tenant, &domain.domain, path);
+            }
+        }
+        self.add_accounts(&mut catalog);
+        for (former, since_ms) in self.retired.values() {
+            self.add_retired_domain(&mut catalog, former, *since_ms);
+        }
+        index_allowed_senders(&mut catalog);
+        catalog
+    }
+
+    fn add_accounts(&self, catalog: &mut Catalog) {
+        if self.accounts.is_empty() {
+            return;
+        }
+        let outbound = |domain: &'_ Domain| {
+            let outbound = domain.outbound.as_ref()?;
+            Some((domain.domain.clone(), outbound.class.clone()))
+        };
+        let classes: HashMap<Arc<str>, Arc<str>> =
+            self.domains.values().filter_map(outbound).collect();
+        for (key, login) in &self.accounts {
+            let class_of = |sender: &AddressPattern| {
+                let declared = catalog.declarations.outbound(sender.domain())?;
+                classes.get(declared).cloned()
+            };
+            let class = login.class.clone();
+            let class = class.or_else(|| login.senders.first().and_then(class_of));
+            let account = Account {
+                name: format!("account {} of {}", login.username, key.namespace).into(),
+                username: login.username.clone(),
+                tenant: key.namespace.as_str().into(),
+                class: class.unwrap_or_else(|| DEFAULT_CLASS.into()),
+                verifiers: login.verifiers.clone(),
+                service_account: login.service_account.as_deref().map(Into::into),
+                networks: login.networks.clone(),
+                messages_per_hour: login.limits.messages,
+                recipients_per_hour: login.limits.recipients,
+                suspended: login.suspended,
+                senders: login.senders.clone(),
+                declared: catalog.declarations.clone(),
+            };
+            catalog.accounts.add(account);
+        }
+    }
+
+    /// Adds to the catalog the settings that a removed domain's queued mail still needs.
+    fn add_retired_domain(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
+        let name = &former.domain;
+        catalog.removed.add(name, &former.tenant, since_ms);
+        if let Some(inbound) = &former.inbound {
+            let targets = inbound.targets.clone();
+            catalog.add_retired_route(name, RetiredRoute::since(since_ms, targets));
+        }
+        let Some(outbound) = &former.outbound else {
+            return;
+        };
+        catalog.add_retired_sender(RetiredSender {
+            tenant: outbound.tenant.clone(),
+            domain: name.clone(),
+            smart_hosts: outbound.smart_hosts.clone(),
+        });
+        // If the tenant declares the domain again, the new signing settings apply.
+        let again = |live: &Domain| {
+            let mut outbound_of = live.outbound.iter();
+            live.domain == *name && outbound_of.any(|live| live.tenant == outbound.tenant)
+        };
+        if let Some(defer_without) = outbound.sign
+            && !self.domains.values().any(again)
+        {
+            catalog.keep_signing(DkimSettings {
+                tenant: outbound.tenant.clone(),
+                domain: name.clone(),
+                keys: Vec::new(),
+                defer_without_key: defer_without,
+                sign_headers: outbound.sign_headers.clone(),
+            });
+        }
+    }
+}
+
+/// Rejects each changed document whose name is already taken, restoring its previous version. Runs
+/// after all upserts, since one change may move a name between documents.
+fn reject_duplicates<V>(
+    all: &mut BTreeMap<DocumentKey, V>,
+    changed: BTreeMap<DocumentKey, Option<V>>,
+    name_of: impl Fn(&V) -> String,
+) -> Vec<(DocumentKey, String)> {
+    let unchanged = all.iter().filter(|(key, _)| !changed.contains_key(key));
+    let unchanged = unchanged.map(|(key, value)| (name_of(value), key.clone()));
+    let mut holders: HashMap<String, DocumentKey> = unchanged.collect();
+    let mut rejected = Vec::new();
+    for (key, former) in changed {
+        let Some(name) = all.get(&key).map(&name_of) else {
+            continue;
+        };
+        let holder = holders.entry(name.clone()).or_insert_with(|| key.clone());
+        if *holder == key {
+            continue;
+        }
+        rejected.push((key.clone(), format!("{name} is {holder}'s already")));
+        all.remove(&key);
+        let former = former.map(|former| (name_of(&former), former));
+        if let Some((name, former)) = former.filter(|(name, _)| !holders.contains_key(name)) {
+            holders.insert(name, key.clone());
+            all.insert(key, former);
+        }
+    }
+    rejected
+}
+
+fn index_allowed_senders(catalog: &mut Catalog) {
+    catalog.allowed_senders.sort_by(|a, b| {
+        let specific = b.network.prefix_len().cmp(&a.network.prefix_len());
+        // `*` sorts last, because a client's own domains are more specific.
+        let wide = |grant: &AllowedSender| &*grant.principal.domain == EVERY_DOMAIN;
+        let specific = specific.then_with(|| wide(a).cmp(&wide(b)));
+        specific.then_with(|| {
+            let (of_a, of_b) = (&a.principal, &b.principal);
+            (&of_a.tenant, &of_a.domain, a.network).cmp(&(&of_b.tenant, &of_b.domain, b.network))
+        })
+    });
+    let mut senders: HashMap<Arc<str>, Vec<usize>> = HashMap::new();
+    for (n, grant) in catalog.allowed_senders.iter().enumerate() {
+        senders
+            .entry(grant.principal.domain.clone())
+            .or_default()
+            .push(n);
+    }
+    catalog.senders = senders;
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use crate::compile::compile_dir;
+    use crate::document::DomainBody;
+    use crate::route::Route;
+    use crate::target::TlsPolicy;
+
+    #[test]
+    fn older_nodes_read_encrypted_tls_policy_as_required() {
+        let domain = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: d}\nspec: {domain: d.test, inbound: \
+                      {targets: [{host: a.test, tls: Encrypted}, {host: b.test, tls: Required}]}}\n";
+        let compiled = compile_dir(vec![("d.yaml".into(), domain.into())]).unwrap();
+        let Route::Targets(targets) = compiled.catalog().route("d.test") else {
+            panic!("it has targets");
+        };
+        let policies: Vec<TlsPolicy> = targets.iter().map(|target| target.tls).collect();
+        assert_eq!(policies, [TlsPolicy::Encrypted, TlsPolicy::Required]);
+        // An older node ignores `any_certificate`, so it reads both targets as TLS policy 2
+        // (Required).
+        let mut documents = compiled.documents.iter();
+        let body = documents.find_map(|document| DomainBody::decode(&*document.body).ok()?.inbound);
+        let known: Vec<u32> = body.unwrap().targets.iter().map(|one| one.tls).collect();
+        assert_eq!(known, [2, 2]);
+    }
+}

@@ -1,0 +1,79 @@
+//! Updates a next hop's state from its SMTP replies. Rejections caused by this relay's
+//! configuration never bounce mail and must be reported to operators.
+
+use message::Reply;
+use smtp::client::{Failure, FailureScope, Outcome};
+
+use super::Worker;
+use crate::attempt::{self, DeliveryItem};
+use crate::clock::now;
+use crate::route::Hop;
+
+impl Worker {
+    /// Updates the next hop's state from a transaction's replies.
+    pub(super) fn record_replies(&mut self, work: &DeliveryItem, outcome: &Outcome, hop: &Hop) {
+        let replies = work.handout.recipients.iter().zip(&outcome.recipients);
+        let replies = replies.filter(|(_, replies)| replies.reply.is_some());
+        let (about_setup, about_message): (Vec<_>, Vec<_>) =
+            replies.partition(|(_, r)| r.scope == FailureScope::Setup);
+        if let Some((to, refused)) = about_setup.first() {
+            self.log_setup_rejection(hop, refused.reply.as_ref(), &refused.text, &to.address);
+        }
+        (self.setup_rejected, self.message_judged) =
+            (!about_setup.is_empty(), !about_message.is_empty());
+        if self.message_judged && !self.is_throttled {
+            if self
+                .next_hop
+                .record_transaction(attempt::any_accepted(outcome), now())
+            {
+                self.parts.connections.start(&self.next_hop);
+            }
+            self.parts
+                .notices
+                .retry(self.next_hop.take_retries_after_success());
+        }
+    }
+
+    /// Reports a failed session if this relay's setup caused it.
+    pub(super) fn record_session_failure(&self, failure: &Failure, hop: &Hop) {
+        if failure.scope == FailureScope::Setup {
+            self.log_setup_rejection(hop, failure.reply.as_ref(), &failure.text, "");
+        }
+    }
+
+    /// Handles the case that all hosts rejected this relay's configuration for one tenant and
+    /// destination. A backoff starts only if several tenants are affected or no other tenant has
+    /// mail.
+    pub(super) fn handle_setup_rejection(&mut self, (tenant, destination): (String, String)) {
+        let pause =
+            (self.next_hop).record_setup_rejection((&tenant, &destination), now(), rand::random());
+        if let Some((pause, is_whole)) = pause {
+            self.parts
+                .dispatcher
+                .report_backoff(&self.next_hop, &destination, &pause);
+            if is_whole {
+                self.back_off_and_release(&pause);
+            }
+        }
+    }
+
+    /// Counts and logs a rejection caused by this relay's configuration. `to` is the affected
+    /// recipient.
+    fn log_setup_rejection(&self, hop: &Hop, reply: Option<&Reply>, text: &str, to: &str) {
+        let code = reply.map_or(0, |reply| reply.code);
+        metrics::counter!("postroad_setup_refusals_total", "code" => code.to_string()).increment(1);
+        if self.next_hop.should_log_setup_rejection(now()) {
+            let text = self
+                .parts
+                .live_config
+                .log_addresses()
+                .redact_reply(text, to);
+            tracing::warn!(
+                host = hop.host,
+                address = %hop.address,
+                reply = format_args!("{code} {text}"),
+                "the next hop refuses this relay, not the mail, which waits: correct how the relay is set up, or the next hop"
+            );
+        }
+    }
+}

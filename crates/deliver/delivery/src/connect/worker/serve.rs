@@ -1,0 +1,198 @@
+//! Chooses the next item that a connection delivers, and decides when the connection closes.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lease::StopReason;
+
+use super::{ServeOutcome, Worker, quit};
+use crate::attempt::{AttemptInfo, DeliveryItem};
+use crate::clock::now;
+use crate::connect::connection::{Connection, Event};
+use crate::route::Route;
+use crate::route::next_hop::SendPermit;
+
+/// Maximum idle time for a connection whose mail is waiting for a rate limit. RFC 5321 has hosts
+/// wait five minutes, but many wait only one.
+const PERMIT_WAIT_MAX: Duration = Duration::from_secs(45);
+/// How long a new connection may stay open for its first message although the node now exceeds its
+/// share of the cluster-wide connection limit.
+const FIRST_MESSAGE_GRACE: Duration = Duration::from_secs(5);
+
+impl Worker {
+    /// Delivers items until the connection is idle or must be replaced. The session must be ready
+    /// for a transaction.
+    pub(super) async fn serve(
+        &mut self,
+        mut connection: Connection,
+        route: &Route,
+        at: usize,
+    ) -> ServeOutcome {
+        let max_messages =
+            (self.settings.messages_per_connection).min(self.next_hop.messages_per_connection());
+        let mut sent = 0;
+        loop {
+            let idle = self.is_idle();
+            let is_stale = sent > 0
+                && (connection.should_close_plaintext_fallback(idle)
+                    || self.is_outdated(&connection)
+                    || self.quota_exhausted(&connection.hop).is_some());
+            let must_reconnect = sent >= max_messages || is_stale && !idle;
+            let work = if must_reconnect || is_stale {
+                None
+            } else {
+                self.next_work(&mut connection, sent == 0).await
+            };
+            let Some(work) = work else {
+                if !must_reconnect {
+                    // Deregister first, so that new mail does not wait for a slow reply to QUIT.
+                    self.deregister();
+                }
+                quit(connection).await;
+                return if must_reconnect {
+                    ServeOutcome::Reconnect
+                } else {
+                    ServeOutcome::Done
+                };
+            };
+            let connection_ended = self.attempt(&mut connection, work, sent > 0).await;
+            if let Some((work, results)) = self.next_host_item.take() {
+                let has_others = route.build_route.len() > at + 1;
+                if has_others && self.next_hop.has_cluster_limit() {
+                    // Close this connection first, so that trying the other hosts stays within the
+                    // connection limit.
+                    if connection_ended.is_none() {
+                        quit(connection).await;
+                    } else {
+                        drop(connection);
+                    }
+                    Box::pin(self.try_other_hosts(work, results, route, at)).await;
+                    return ServeOutcome::Reconnect;
+                }
+                Box::pin(self.try_other_hosts(work, results, route, at)).await;
+            }
+            if let Some(used) = connection_ended {
+                return ServeOutcome::Broken { used };
+            }
+            if self.is_throttled {
+                quit(connection).await;
+                return ServeOutcome::Done;
+            }
+            sent += 1;
+        }
+    }
+
+    /// Waits for the next item that may start. Returns `None` if the connection should close.
+    async fn next_work(
+        &mut self,
+        connection: &mut Connection,
+        is_new: bool,
+    ) -> Option<DeliveryItem> {
+        let (since, idle) = (now(), self.parts.live_config.config.idle_timeout);
+        let login = connection.login.clone();
+        loop {
+            let in_grace_period = is_new && now() < since + FIRST_MESSAGE_GRACE;
+            if let Some(work) = self.begin_next(in_grace_period) {
+                return Some(work);
+            }
+            let is_empty = self.next_hop.is_empty();
+            let must_yield = (is_empty || !in_grace_period) && self.next_hop.exceeds_share(now());
+            let must_yield =
+                must_yield || is_empty && self.parts.connections.starved.load(Ordering::Relaxed);
+            let until = since
+                + if is_empty {
+                    idle
+                } else {
+                    idle.max(PERMIT_WAIT_MAX)
+                };
+            if self.parts.lifecycle.draining.is_cancelled() || must_yield || now() >= until {
+                return None;
+            }
+            self.next_hop.set_idle(true, now());
+            // Recheck periodically, because other connections may take the waiting mail.
+            let until = until.min(now() + idle);
+            let event = connection.next(async {
+                tokio::select! {
+                    () = self.next_hop.wake.notified() => {}
+                    () = self.parts.lifecycle.draining.cancelled() => {}
+                    () = self.parts.logins.wait_until_outdated(login.as_ref()) => {}
+                    () = tokio::time::sleep_until(until.into()) => {}
+                }
+            });
+            let event = event.await;
+            self.next_hop.set_idle(false, now());
+            // Any event other than an interrupt means that the host closed the connection.
+            if self.is_outdated(connection) || !matches!(event, Event::Interrupted) {
+                return None;
+            }
+        }
+    }
+
+    fn begin_next(&mut self, in_grace_period: bool) -> Option<DeliveryItem> {
+        loop {
+            let (work, permit) = match self.reconnect_item.take() {
+                Some((work, _)) => (work, None),
+                None => {
+                    let (work, permit) = self.next_hop.next_sendable(in_grace_period, now())?;
+                    (work, Some(permit))
+                }
+            };
+            let Some(work) = self
+                .parts
+                .dispatcher
+                .reroute_if_stale(work, &self.next_hop.route)
+            else {
+                continue;
+            };
+            if crate::intake::suppress::is_newly_suppressed(&self.parts.suppressions, &work) {
+                self.parts
+                    .outcomes
+                    .abandon(work.item, lease::StopReason::Fenced);
+                continue;
+            }
+            let begun = self.parts.outcomes.leased().begin(work.item, now());
+            match begun {
+                Ok(()) => {
+                    self.send_permit = permit;
+                    return Some(work);
+                }
+                Err(stop) => self.parts.outcomes.abandon(work.item, stop),
+            }
+        }
+    }
+
+    /// Acquires the rate limiter's permit for a transaction. An item's first transaction already
+    /// has one. If no permit arrives in time, returns the item to the queue and returns `None`.
+    pub(super) async fn with_send_permit(
+        &mut self,
+        work: DeliveryItem,
+    ) -> Option<(DeliveryItem, SendPermit)> {
+        let permit = match self.send_permit.take() {
+            None => {
+                Box::pin(self.next_hop.acquire_send_permit(
+                    &work,
+                    PERMIT_WAIT_MAX,
+                    &self.parts.lifecycle.draining,
+                ))
+                .await
+            }
+            permit => permit,
+        };
+        // An operator may have held or dropped the item while it waited for the rate limiter.
+        if self.parts.outcomes.leased().is_withdrawn(work.item) {
+            self.parts.outcomes.abandon(work.item, StopReason::Fenced);
+            return None;
+        }
+        if let Some(permit) = permit {
+            return Some((work, permit));
+        }
+        // RFC 3463 X.4.5: mail system congestion.
+        let text = "a limit kept this attempt from going on; `postroad why` names it";
+        let results = work.results_for_all(&proto::v1::RecipientResult {
+            never_reached: true,
+            ..AttemptInfo::default().deferred("4.4.5", text)
+        });
+        self.end_attempt(work, results, None);
+        None
+    }
+}

@@ -1,0 +1,124 @@
+//! Reads a message for signing: first the header, which determines the signing domain, then the
+//! body.
+
+use auth::dkim::sign::{BodyHash, BodyHasher};
+use bytes::Bytes;
+use message::mime::{ContentScan, NextHopSupport};
+use rpc::QueueClient;
+
+use super::header::{Header, HeaderScanner};
+use crate::attempt::DeliveryItem;
+use crate::content::body::{BodyError, BodyReader};
+use crate::content::form::{self, ConversionStats, MessageForm};
+
+/// A message whose header has been read.
+pub(super) struct MessageReader {
+    message: BodyReader,
+    pub(super) header: Header,
+    /// The start of the body, read along with the header.
+    rest: Bytes,
+    is_last_chunk: bool,
+}
+
+/// A fully read message with its body hash.
+pub(super) struct HashedMessage {
+    pub(super) header: Header,
+    pub(super) hash: BodyHash,
+    pub(super) form: MessageForm,
+}
+
+impl MessageReader {
+    /// Reads the header of a message in the given form. Returns `None` if it is missing or
+    /// malformed.
+    pub(super) async fn begin(
+        queue: &QueueClient,
+        work: &DeliveryItem,
+        form: &MessageForm,
+    ) -> Result<Option<MessageReader>, BodyError> {
+        let mut message = BodyReader::new(work, form);
+        let mut scan = HeaderScanner::default();
+        let mut last = false;
+        while !last {
+            let bytes;
+            (bytes, last) = message.next(queue, work).await?;
+            match scan.push(bytes) {
+                None => {}
+                Some(Err(_)) => break,
+                Some(Ok((header, rest))) => {
+                    return Ok(Some(MessageReader {
+                        message,
+                        header,
+                        rest,
+                        is_last_chunk: last,
+                    }));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the message in a form that every next hop accepts, converting it if allowed.
+    pub(super) async fn read_converted(
+        queue: &QueueClient,
+        work: &DeliveryItem,
+    ) -> Result<Option<HashedMessage>, BodyError> {
+        let plan = form::plan_conversion(queue, work, NextHopSupport::default()).await?;
+        let form = plan.map_or(MessageForm::Whole, |plan| {
+            MessageForm::Converted(plan, ConversionStats::default())
+        });
+        match MessageReader::begin(queue, work, &form).await? {
+            Some(message) => message.read(queue, work, None).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Reads and hashes the body. Stops and returns `None` if the message needs conversion first.
+    /// Already signed messages are never converted.
+    pub(super) async fn finish(
+        self,
+        queue: &QueueClient,
+        work: &DeliveryItem,
+    ) -> Result<Option<HashedMessage>, BodyError> {
+        let is_signed = message::mime::is_signed(self.header.block());
+        let scan = (!is_signed).then(ContentScan::default);
+        self.read(queue, work, scan).await
+    }
+
+    /// Reads and hashes the body. Returns `None` as soon as `scan` finds content that needs
+    /// conversion.
+    async fn read(
+        mut self,
+        queue: &QueueClient,
+        work: &DeliveryItem,
+        mut scan: Option<ContentScan>,
+    ) -> Result<Option<HashedMessage>, BodyError> {
+        let mut needs_conversion = |bytes: &[u8]| {
+            scan.as_mut().is_some_and(|scan| {
+                scan.push(bytes);
+                !scan.is_acceptable(false)
+            })
+        };
+        if needs_conversion(self.header.block()) {
+            return Ok(None);
+        }
+        let mut hasher = BodyHasher::default();
+        let mut bytes = std::mem::take(&mut self.rest);
+        loop {
+            if needs_conversion(&bytes) {
+                return Ok(None);
+            }
+            hasher.update(&bytes);
+            if self.is_last_chunk {
+                break;
+            }
+            (bytes, self.is_last_chunk) = self.message.next(queue, work).await?;
+        }
+        // A corrupt body is neither signed nor sent.
+        self.message.check(work)?;
+        Ok(Some(HashedMessage {
+            header: self.header,
+            hash: hasher.finish(),
+            form: self.message.into_form(),
+        }))
+    }
+}

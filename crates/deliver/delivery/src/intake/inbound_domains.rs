@@ -1,0 +1,48 @@
+//! Remembers inbound domains that were once configured. If one is removed while its MX still points
+//! to this relay, its accepted mail is deferred instead of bounced as a loop.
+
+use std::collections::HashSet;
+
+use parking_lot::Mutex;
+use resource::Catalog;
+
+use crate::attempt::DeliveryItem;
+use crate::route::RouteError;
+
+/// Maximum domains remembered. No measured cluster declares more.
+const DOMAINS_MAX: usize = 100_000;
+
+/// The set of domains that are or were configured for inbound mail.
+#[derive(Debug, Default)]
+pub(crate) struct KnownInboundDomains {
+    domains: Mutex<HashSet<String>>,
+}
+
+impl KnownInboundDomains {
+    /// Remembers an item's domain if it is an inbound domain or must have been one. Unauthenticated
+    /// clients can only send to inbound domains. DSNs are excluded from that inference.
+    pub(crate) fn observe(&self, work: &DeliveryItem, catalog: Option<&Catalog>) {
+        let domain = work.destination();
+        let is_declared = catalog.is_some_and(|catalog| catalog.inbound(domain).is_some());
+        let message = work.handout.message.as_ref();
+        let was_declared = message.is_some_and(|m| !m.has_principal && !m.return_path.is_empty());
+        if !is_declared && !was_declared {
+            return;
+        }
+        let mut domains = self.domains.lock();
+        if !domains.contains(domain) && domains.len() < DOMAINS_MAX {
+            domains.insert(domain.to_owned());
+        }
+    }
+
+    /// Turns a mail loop error into a temporary one if the domain was once configured.
+    pub(crate) fn soften_loop_error(&self, domain: &str, no_route: RouteError) -> RouteError {
+        let domains = self.domains.lock();
+        if !no_route.is_loop() || !domains.contains(domain) {
+            return no_route;
+        }
+        let no_route = RouteError::undeclared(domain);
+        tracing::warn!(domain, "mail waits: {}", no_route.text);
+        no_route
+    }
+}

@@ -1,0 +1,123 @@
+//! Starts and ends backoffs from next hops whose hosts are down or reject this relay.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lease::{Pause, PauseCause};
+
+use super::{NextHopQueue, NextHopState};
+use crate::route::resolve::RouteKey;
+
+/// Backoff for a single domain that rejects this relay while its MX hosts still accept mail for
+/// other domains.
+const DOMAIN_BACKOFF: Duration = Duration::from_secs(60);
+
+impl NextHopQueue {
+    /// Records that no host is usable, for the reason `text`. Returns the backoff if one starts.
+    pub(crate) fn record_failure(
+        &self,
+        cause: PauseCause,
+        text: &str,
+        now: Instant,
+        jitter: u8,
+    ) -> Option<Pause> {
+        let mut state = self.state();
+        // Concurrent connection failures count as one outage.
+        if state.remaining_backoff(now).is_some() {
+            return None;
+        }
+        state.login_untested = self.route.credentials().next().is_some();
+        let time = state.window.record_failure(jitter)?;
+        state.is_known_reachable = false;
+        Some(state.pause(time, cause, text, now))
+    }
+
+    /// Records that all hosts rejected a tenant's mail because of this relay's setup. Returns a
+    /// backoff if other tenants are affected too or none has mail. The flag is `true` if it covers
+    /// the whole next hop rather than one destination.
+    pub(crate) fn record_setup_rejection(
+        &self,
+        (tenant, destination): (&str, &str),
+        now: Instant,
+        jitter: u8,
+    ) -> Option<(Pause, bool)> {
+        let mut state = self.state();
+        // Ignore attempts that were already running when the backoff began.
+        if state.remaining_backoff(now).is_some() || !state.tenants.refused(tenant, now) {
+            return None;
+        }
+        let text = "its hosts refuse this relay, not the mail";
+        // Back off from only this domain if the MX hosts serve several, because each customer
+        // domain of a filtering service has its own block list.
+        let is_site = matches!(self.route, RouteKey::Site(_));
+        let before = state
+            .last_rejecting_destination
+            .replace(destination.to_owned());
+        if is_site
+            && state.destination_stats.len() > 1
+            && before.is_none_or(|before| before == destination)
+        {
+            let (time, cause, text) = (DOMAIN_BACKOFF, PauseCause::Refused, text.into());
+            return Some((
+                Pause {
+                    duration: time,
+                    cause,
+                    text,
+                },
+                false,
+            ));
+        }
+        let time = state.window.start_backoff(jitter);
+        Some((state.pause(time, PauseCause::Refused, text, now), true))
+    }
+
+    /// Starts a backoff for a cause that is known without contacting a host.
+    pub(crate) fn start_backoff(&self, pause: &Pause, now: Instant) {
+        let paused = (now + pause.duration, pause.cause, pause.text.clone());
+        self.state().paused = Some(paused);
+    }
+
+    /// Ends any backoff after a credential or config change. The login must be tested again by one
+    /// connection. Returns the recent destinations if a backoff was active.
+    pub(crate) fn reset_backoff(&self) -> Vec<String> {
+        let mut state = self.state();
+        state.login_untested = self.route.credentials().next().is_some();
+        match state.paused.take() {
+            Some(_) => state.destination_stats.keys().cloned().collect(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Ends a backoff caused by connection failures or rejections, at an operator's request. A
+    /// backoff that the host requested stays, and its remainder is returned.
+    pub(crate) fn try_now(&self, now: Instant) -> Option<Pause> {
+        let mut state = self.state();
+        state
+            .paused
+            .take_if(|(_, cause, _)| *cause != PauseCause::Asked);
+        state.remaining_backoff(now)
+    }
+}
+
+impl NextHopState {
+    fn pause(&mut self, time: Duration, cause: PauseCause, text: &str, now: Instant) -> Pause {
+        let text: Arc<str> = text.into();
+        self.paused = Some((now + time, cause, text.clone()));
+        Pause {
+            duration: time,
+            cause,
+            text,
+        }
+    }
+
+    pub(super) fn remaining_backoff(&self, now: Instant) -> Option<Pause> {
+        let (until, cause, text) = self.paused.as_ref()?;
+        let left = until.checked_duration_since(now);
+        let left = left.filter(|left| !left.is_zero());
+        left.map(|time| Pause {
+            duration: time,
+            cause: *cause,
+            text: text.clone(),
+        })
+    }
+}

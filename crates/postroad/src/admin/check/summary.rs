@@ -1,0 +1,450 @@
+//! Summarizes a resource directory as text and JSON.
+
+use std::collections::BTreeMap;
+
+use resource::dkim::record_name;
+use resource::pacing::{Pacing, SharedLimits};
+use resource::{
+    Catalog, CompiledResources, Dane, DeliverySettings, EVERY_DOMAIN, EdgeSettings, MtaSts, Route,
+    Target, TlsPolicy, Verification,
+};
+use serde_json::{Value, json};
+
+use super::{SigningKeyInfo, filters, logins, restrictions, sinks};
+use crate::admin::table::{format_size, format_span};
+
+/// A domain that is never declared, used to look up the default route.
+pub(super) const UNDECLARED_DOMAIN: &str = "other.invalid";
+
+/// Returns the summary as JSON.
+pub fn json(
+    compiled: &CompiledResources,
+    signing: &[SigningKeyInfo<'_>],
+    warnings: &[String],
+) -> Value {
+    let catalog = compiled.catalog();
+    let senders = catalog.senders().map(|(domain, network, principal)| {
+        json!({ "domain": domain, "network": network.to_string(),
+                "tenant": &*principal.tenant, "class": &*principal.class })
+    });
+    let receivers = catalog.inbound_domains().map(|(domain, inbound)| {
+        json!({ "domain": domain, "tenant": &*inbound.tenant, "next_hop": describe_next_hop(&catalog, domain),
+                "verification": inbound.verification })
+    });
+    let keys = signing.iter().map(|one| {
+        let (domain, selector) = (&one.key.domain, &one.key.selector);
+        json!({ "domain": domain, "selector": selector, "record_name": record_name(selector, domain),
+                "record": one.public.record() })
+    });
+    let domain_routes = logins::domain_smart_hosts(compiled, &catalog).into_iter();
+    let domain_routes =
+        domain_routes.map(|(domain, route)| json!({ "domain": domain, "next_hop": route }));
+    let retry = catalog.retry();
+    let (events, suppression) = (catalog.events(), catalog.suppression());
+    let events = json!({ "days": events.days, "max_share": events.max_share_percent });
+    let suppression = json!({ "automatic": suppression.automatic, "days": suppression.days });
+    let sinks: Vec<Value> = catalog.sinks().map(|sink| sinks::to_json(sink)).collect();
+    let return_paths = BTreeMap::from_iter(catalog.return_paths());
+    let cluster = restrictions::cluster(compiled);
+    json!({
+        "only_to": cluster.declared_only_to(), "redirect_to": restrictions::redirect_to(&cluster),
+        "catch": restrictions::catch_json(&cluster),
+        "inbound_domains": catalog.domain_and_network_counts().0, "receivers": receivers.collect::<Vec<_>>(),
+        "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
+        "other_domains": describe_next_hop(&catalog, UNDECLARED_DOMAIN),
+        "smart_hosts_of_domains": domain_routes.collect::<Vec<_>>(),
+        "accounts": catalog.accounts().map(|account| logins::account_json(account)).collect::<Vec<_>>(),
+        "resolvers": catalog.resolvers().iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "retry": { "first_seconds": retry.initial_delay.as_secs(), "max_seconds": retry.max_delay.as_secs(),
+                   "give_up_after_seconds": retry.give_up_after.as_secs(),
+                   "delay_notice_after_seconds": retry.delay_notice_after.map(|after| after.as_secs()) },
+        "signing_keys": keys.collect::<Vec<_>>(), "hostname": catalog.hostname(),
+        "events": events, "suppression": suppression, "sinks": sinks, "return_paths": return_paths,
+        "pacing": pacing_json(catalog.pacing()),
+        "log_addresses": format!("{:?}", catalog.log_addresses()),
+        "edge": compiled.edge.as_ref().map(|edge| edge_json(edge, catalog.edge_hostname())),
+        "delivery": compiled.delivery.as_ref().map(|pool| delivery_json(pool, catalog.delivery_hostname())),
+    })
+}
+
+fn edge_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
+    json!({ "hostname": hostname, "postmaster": edge.postmaster.as_deref(),
+            "client_address": edge.client_address,
+            "listeners": edge.listeners.iter().map(logins::listener_json).collect::<Vec<_>>(),
+            "proxy_networks": edge.proxies.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "disabled_extensions": edge.disabled_extensions, "authentication_id": edge.authentication_id.as_deref(),
+            "milters": edge.milters.iter().map(filters::milter_json).collect::<Vec<_>>(),
+            "block_lists": edge.block_lists.iter().map(filters::block_list_json).collect::<Vec<_>>(),
+            "greeting_pause_seconds": edge.greeting_pause.as_secs(), "message_size": edge.message_size,
+            "recipients": edge.recipients, "connections": edge.connections,
+            "connections_per_source": edge.connections_per_source, "drain_seconds": edge.drain_timeout.as_secs() })
+}
+
+fn delivery_json(pool: &DeliverySettings, hostname: Option<&str>) -> Value {
+    json!({ "hostname": hostname, "ipv4_only": pool.ipv4_only, "connections": pool.connections,
+            "mta_sts": pool.mta_sts, "dane": pool.dane, "ca": pool.ca.as_deref(),
+            "mta_sts_exceptions": pool.mta_sts_exceptions.iter().map(|one| &**one).collect::<Vec<_>>(),
+            "connections_per_site": pool.connections_per_site,
+            "messages_per_connection": pool.messages_per_connection, "pool_limits": limits_json(pool.pool_limits),
+            "connect_seconds": pool.connect_timeout.as_secs(), "reply_seconds": pool.reply_timeout.as_secs(),
+            "final_reply_seconds": pool.final_reply_timeout.as_secs(), "drain_seconds": pool.drain_timeout.as_secs() })
+}
+
+/// Returns the limits as JSON. 0 means no limit.
+fn limits_json(limits: SharedLimits) -> Value {
+    json!({ "connections": limits.connections, "messages_per_second": limits.per_second, "messages_per_hour": limits.per_hour })
+}
+
+/// Returns the effective pacing config as JSON, including built-in providers and rules.
+fn pacing_json(pacing: &Pacing) -> Value {
+    let providers = pacing.providers().map(|one| {
+        let mx: Vec<&str> = one.mx.iter().map(|suffix| &**suffix).collect();
+        json!({ "name": &*one.name, "mx": mx, "limits": limits_json(one.limits),
+                "messages_per_connection": one.messages_per_connection })
+    });
+    let tenants = pacing.tenants().map(|(name, one)| {
+        let limits = limits_json(one.limits);
+        json!({ "name": name, "weight": one.weight, "limits": limits })
+    });
+    let replies = pacing.rules().iter().map(|rule| {
+        let pause = rule.pause.as_secs();
+        json!({ "name": &*rule.name, "action": rule.action, "pause_seconds": pause, "built_in": rule.built_in })
+    });
+    json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
+            "replies": replies.collect::<Vec<_>>() })
+}
+
+/// Returns the summary as text lines. Pools and timings appear only if they are declared.
+pub fn lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Vec<String> {
+    let catalog = compiled.catalog();
+    let (inbound, networks) = catalog.domain_and_network_counts();
+    let mut lines = vec![format!(
+        "good: takes mail to {inbound} domain(s), and from {networks} network(s) and {} account(s) of the domains that may send",
+        catalog.accounts().count()
+    )];
+    let mut add_line = |text: String| lines.push(format!("  {text}"));
+    if let Some(rule) = restrictions::describe_restrictions(&restrictions::cluster(compiled)) {
+        add_line(format!("{rule}; the routes below apply after that"));
+    }
+    for (domain, inbound) in catalog.inbound_domains() {
+        let verified = match inbound.verification {
+            Verification::Off => "; it is not verified",
+            Verification::Report => "",
+            Verification::Enforce => "; DMARC is enforced",
+        };
+        add_line(format!(
+            "mail to @{domain} goes to {}{verified}",
+            describe_next_hop(&catalog, domain)
+        ));
+    }
+    add_line(format!(
+        "mail to other domains goes to {}",
+        describe_next_hop(&catalog, UNDECLARED_DOMAIN)
+    ));
+    for (domain, route) in logins::domain_smart_hosts(compiled, &catalog) {
+        add_line(format!("mail from @{domain} to these goes to {route}"));
+    }
+    for account in catalog.accounts() {
+        add_line(logins::account(account));
+    }
+    for (domain, network, principal) in catalog.senders() {
+        let sender_description = match domain {
+            EVERY_DOMAIN => "from every domain that no other namespace declares".to_owned(),
+            domain => format!("as @{domain}"),
+        };
+        add_line(format!(
+            "{network} may send {sender_description} (tenant {}, class {})",
+            principal.tenant, principal.class
+        ));
+    }
+    for SigningKeyInfo { key, public } in signing {
+        add_line(format!(
+            "mail from {} is signed with selector {}, whose TXT record {} must be: {}",
+            key.domain,
+            key.selector,
+            record_name(&key.selector, &key.domain),
+            public.record()
+        ));
+    }
+    for (sender, domain) in catalog.return_paths() {
+        add_line(format!(
+            "mail from {sender} gets a return path at {domain}, whose MX record must point to this relay"
+        ));
+    }
+    for sink in catalog.sinks() {
+        add_line(sinks::describe_sink(sink));
+    }
+    if compiled.has_cluster() {
+        cluster(&catalog).into_iter().for_each(&mut add_line);
+        describe_pacing(catalog.pacing())
+            .into_iter()
+            .for_each(&mut add_line);
+    }
+    if let Some(edge) = &compiled.edge {
+        add_line(describe_edge(edge, catalog.edge_hostname()));
+        edge.block_lists
+            .iter()
+            .map(filters::describe_block_list)
+            .for_each(&mut add_line);
+        edge.milters
+            .iter()
+            .map(filters::describe_milter)
+            .for_each(&mut add_line);
+    }
+    if let Some(pool) = &compiled.delivery {
+        add_line(describe_delivery(pool, catalog.delivery_hostname()));
+    }
+    lines
+}
+
+fn cluster(catalog: &Catalog) -> Vec<String> {
+    let retry = catalog.retry();
+    let ms = |time: std::time::Duration| time.as_millis() as u64;
+    let notice = match retry.delay_notice_after {
+        Some(after) => format!("senders hear of a delay after {}", format_span(ms(after))),
+        None => "senders do not hear of delays".into(),
+    };
+    let resolvers: Vec<String> = catalog
+        .resolvers()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let resolvers = match resolvers.is_empty() {
+        true => "the system's".to_owned(),
+        false => resolvers.join(", "),
+    };
+    let name = match catalog.hostname() {
+        Some(name) => format!("the relay is called {name}"),
+        None => "no hostname is declared, so --hostname says it".into(),
+    };
+    vec![
+        format!(
+            "{name}; name servers: {resolvers}; addresses in logs: {:?}",
+            catalog.log_addresses()
+        ),
+        format!(
+            "deferred mail is tried again after {}, at last every {}, and returned after {}; {notice}",
+            format_span(ms(retry.initial_delay)),
+            format_span(ms(retry.max_delay)),
+            format_span(ms(retry.give_up_after))
+        ),
+    ]
+}
+
+/// Describes the pacing settings that differ from the built-in providers and rules.
+fn describe_pacing(pacing: &Pacing) -> Vec<String> {
+    let built_in = Pacing::default();
+    let mut lines = Vec::new();
+    for one in pacing.providers() {
+        if built_in.provider(&one.name) == Some(one) {
+            continue;
+        }
+        let each = match one.messages_per_connection {
+            Some(messages) => format!("; {messages} message(s) a connection"),
+            None => String::new(),
+        };
+        let mx = one.mx.join(", ");
+        lines.push(format!(
+            "provider {} (MX hosts under {mx}): {}{each}",
+            one.name, one.limits
+        ));
+    }
+    for (name, one) in pacing.tenants() {
+        lines.push(format!(
+            "tenant {name}: weight {}, {}",
+            one.weight, one.limits
+        ));
+    }
+    for rule in pacing.rules().iter().filter(|rule| !rule.built_in) {
+        let pause = match rule.pause.as_secs() {
+            0 => String::new(),
+            seconds => format!(", with a pause of {seconds} s"),
+        };
+        let action = rule.action;
+        lines.push(format!("reply rule {}: {action:?}{pause}", rule.name));
+    }
+    if !pacing.rules().iter().any(|rule| rule.built_in) {
+        lines.push("no built-in reply rule applies".into());
+    }
+    lines
+}
+
+fn describe_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
+    let mut parts = Vec::new();
+    parts.extend(hostname.map(|name| format!("called {name}")));
+    parts.extend(
+        edge.postmaster
+            .as_ref()
+            .map(|who| format!("mail to Postmaster goes to {who}")),
+    );
+    parts.extend(
+        edge.client_address
+            .map(|from| format!("clientAddress {from:?}")),
+    );
+    parts.extend(edge.listeners.iter().map(logins::describe_listener));
+    if !edge.proxies.is_empty() {
+        let proxies: Vec<String> = edge.proxies.iter().map(ToString::to_string).collect();
+        parts.push(format!("proxies in {}", proxies.join(", ")));
+    }
+    if !edge.disabled_extensions.is_empty() {
+        let names = edge.disabled_extensions.iter().map(|one| one.keyword());
+        parts.push(format!(
+            "do not offer {}",
+            names.collect::<Vec<_>>().join(", ")
+        ));
+    }
+    if let Some(id) = &edge.authentication_id {
+        parts.push(format!("write Authentication-Results as {id}"));
+    }
+    if !edge.greeting_pause.is_zero() {
+        parts.push(format!("greets after {} s", edge.greeting_pause.as_secs()));
+    }
+    parts.push(format!(
+        "messages up to {} to {} recipients, {} connections, {} from one source",
+        format_size(edge.message_size),
+        edge.recipients,
+        edge.connections,
+        edge.connections_per_source
+    ));
+    format!("edge nodes: {}", parts.join("; "))
+}
+
+fn describe_delivery(pool: &DeliverySettings, hostname: Option<&str>) -> String {
+    let mut parts = Vec::new();
+    parts.extend(hostname.map(|name| format!("called {name}")));
+    if pool.ipv4_only {
+        parts.push("over IPv4 only".into());
+    }
+    parts.extend(
+        pool.ca
+            .as_ref()
+            .map(|name| format!("trusting the CA {name}")),
+    );
+    if pool.mta_sts == MtaSts::Disabled {
+        parts.push("without MTA-STS".into());
+    }
+    if !pool.mta_sts_exceptions.is_empty() {
+        let domains = pool.mta_sts_exceptions.join(", ");
+        parts.push(format!("MTA-STS is not enforced for {domains}"));
+    }
+    if pool.dane == Dane::TrustResolver {
+        parts.push("with DANE, trusting the name servers".into());
+    }
+    parts.push(format!(
+        "{} connections, {} to one site, {} messages each",
+        pool.connections, pool.connections_per_site, pool.messages_per_connection
+    ));
+    if !pool.pool_limits.is_none() {
+        parts.push(format!("all together {}", pool.pool_limits));
+    }
+    format!("delivery nodes: {}", parts.join("; "))
+}
+
+fn describe_next_hop(catalog: &Catalog, domain: &str) -> String {
+    match catalog.route(domain) {
+        Route::Targets(targets) => {
+            let targets: Vec<String> = targets.iter().map(describe_target).collect();
+            targets.join(", ")
+        }
+        Route::SmartHosts(hosts) => logins::describe_smart_hosts(&hosts),
+        Route::Mx => "the hosts of the domain's MX records".into(),
+    }
+}
+
+/// Formats a target with its non-default TLS settings.
+pub(super) fn describe_target(target: &Target) -> String {
+    let tls = match target.tls {
+        TlsPolicy::Opportunistic => "",
+        TlsPolicy::Off => " (tls Off)",
+        TlsPolicy::Encrypted => " (tls Encrypted)",
+        TlsPolicy::Required => " (tls Required)",
+        TlsPolicy::Implicit => " (tls Implicit)",
+    };
+    let ca = target.ca.as_ref().map(|name| format!(" (CA {name})"));
+    format!("{target}{tls}{}", ca.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIR: &str = "\
+apiVersion: postroad.dev/v1alpha1
+kind: RelayCluster
+metadata: {name: postroad}
+spec:
+  pacing:
+    providers: [{name: partner, mx: [mx.partner.example], limits: {connections: 1, messagesPerSecond: 10}, messagesPerConnection: 20}]
+    tenants: [{name: shop, weight: 3}]
+    replies: [{name: busy, codes: [421], action: PauseProvider}]
+    builtInReplies: Disabled
+---
+apiVersion: postroad.dev/v1alpha1
+kind: DeliveryPool
+metadata: {name: out}
+spec: {poolLimits: {messagesPerHour: 50000}}
+";
+
+    const FILTER_RESOURCES: &str = "\
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: shop}
+spec: {domain: shop.example, inbound: {targets: [{host: a.test}], verification: Enforce}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: EdgePool
+metadata: {name: in}
+spec:
+  authenticationId: mx.shop.example
+  milters: [{name: rspamd, address: 'unix:/run/m.sock', mail: Inbound, onFailure: Hold}]
+  blockLists: [{zone: bl.example}, {zone: bl.test, action: Mark, answers: [127.0.0.2, 127.0.0.3]}]
+---
+apiVersion: postroad.dev/v1alpha1
+kind: DeliveryPool
+metadata: {name: out}
+spec: {mtaSts: Disabled, dane: TrustResolver}
+";
+
+    #[test]
+    fn verification_filters_and_tls_policies_are_shown() {
+        let compiled =
+            resource::compile_dir(vec![("a.yaml".into(), FILTER_RESOURCES.into())]).unwrap();
+        let summary = lines(&compiled, &[]).join("\n");
+        for line in [
+            "mail to @shop.example goes to a.test:25; DMARC is enforced",
+            "write Authentication-Results as mx.shop.example",
+            "milter rspamd at unix:/run/m.sock has 30 s for each inbound message; if it fails, the message is held",
+            "mail of clients that bl.example lists is refused",
+            "mail of clients that bl.test lists with 127.0.0.2, 127.0.0.3 is marked",
+            "without MTA-STS; with DANE",
+        ] {
+            assert!(summary.contains(line), "{summary}\n  without\n{line}");
+        }
+        let all = json(&compiled, &[], &[]);
+        assert_eq!(all["receivers"][0]["verification"], "Enforce");
+        assert_eq!(all["edge"]["milters"][0]["on_failure"], "Hold");
+        assert_eq!(all["edge"]["block_lists"][1]["answers"][1], "127.0.0.3");
+        assert_eq!(all["delivery"]["dane"], "TrustResolver");
+    }
+
+    #[test]
+    fn text_shows_declared_pacing_and_json_shows_all() {
+        let compiled = resource::compile_dir(vec![("a.yaml".into(), DIR.into())]).unwrap();
+        let summary = lines(&compiled, &[]).join("\n");
+        for line in [
+            "provider partner (MX hosts under mx.partner.example): 1 connection, 10 messages a second; 20 message(s) a connection",
+            "tenant shop: weight 3, no limit",
+            "reply rule busy: PauseProvider, with a pause of 300 s",
+            "no built-in reply rule applies",
+            "all together 50000 messages an hour",
+        ] {
+            assert!(summary.contains(line), "{summary}\n  without\n{line}");
+        }
+        assert!(!summary.contains("gmail"), "{summary}");
+        let all = json(&compiled, &[], &[]);
+        assert_eq!(all["delivery"]["pool_limits"]["messages_per_hour"], 50_000);
+        assert_eq!(all["pacing"]["replies"][0]["action"], "PauseProvider");
+        let providers = all["pacing"]["providers"].as_array().unwrap();
+        assert!(providers.iter().any(|one| one["name"] == "gmail"));
+    }
+}

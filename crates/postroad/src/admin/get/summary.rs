@@ -1,0 +1,414 @@
+//! Summarizes a config document as text and JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+use resource::document::{
+    AccountBody, CaBundleBody, ClusterBody, DomainBody, LimitsBody, OutboundBody, PacingBody,
+    RecipientsBody, SharedLimitsBody, SinkBody, SmartHostBody, TargetBody,
+};
+use resource::{DocumentKey, ReplyAction, Sink, Verification, apex, domain_of_key};
+use serde_json::{Value, json};
+
+use crate::admin::check::{restrictions, sinks};
+
+/// The (tenant, domain) pairs that have signing keys in the queue. A RelayDomain's signing settings
+/// do not guarantee that a key exists.
+pub struct SignedDomains(BTreeSet<(String, String)>);
+
+impl SignedDomains {
+    /// Builds the set from the keys of all config documents and the bodies of those that the caller
+    /// may read.
+    pub fn from_documents<'a>(
+        documents: impl Iterator<Item = &'a str>,
+        bodies: &BTreeMap<String, Bytes>,
+    ) -> SignedDomains {
+        let all: Vec<DocumentKey> = documents.filter_map(|key| key.parse().ok()).collect();
+        let named = all.iter().filter_map(|key| domain_of_key(key, &all));
+        let domain = |key: &DocumentKey| {
+            let body = DomainBody::decode(&**bodies.get(&key.to_string())?).ok()?;
+            Some((body.tenant, body.domain))
+        };
+        SignedDomains(named.filter_map(domain).collect())
+    }
+
+    /// Returns whether the domain has a signing key. A wildcard without its own keys uses those of
+    /// its parent domain.
+    fn has_key(&self, tenant: &str, domain: &str) -> bool {
+        let has = |domain: &str| self.0.contains(&(tenant.into(), domain.into()));
+        has(domain) || has(apex(domain))
+    }
+}
+
+/// Describes a document body as a JSON object, with a text summary in `says` and the fields in
+/// `body`.
+pub fn summarize_document(key: &str, body: &[u8], signed: &SignedDomains) -> Value {
+    let description = match key.split('/').next() {
+        Some("RelayDomain") => DomainBody::decode(body)
+            .ok()
+            .map(|body| domain(body, signed)),
+        Some("RelayCluster") => ClusterBody::decode(body).ok().map(cluster),
+        Some("SubmissionAccount") => AccountBody::decode(body).ok().map(account),
+        Some("EventSink") => sink(key, body),
+        Some("CaBundle") => CaBundleBody::decode(body).ok().map(ca_bundle),
+        Some("EdgePool" | "DeliveryPool") => {
+            let spec = serde_json::from_slice::<Value>(body).ok();
+            spec.map(|spec| json!({ "says": "settings of nodes without a pool of their own", "body": spec }))
+        }
+        _ => None,
+    };
+    description.unwrap_or_else(|| json!({ "says": format!("{} octets that this program cannot read", body.len()), "body": null }))
+}
+
+fn sink(key: &str, body: &[u8]) -> Option<Value> {
+    let key: DocumentKey = key.parse().ok()?;
+    let sink = Sink::from_body(&key, SinkBody::decode(body).ok()?).ok()?;
+    Some(json!({ "says": sinks::describe_sink(&sink), "body": sinks::to_json(&sink) }))
+}
+
+fn ca_bundle(body: CaBundleBody) -> Value {
+    let certificates = body
+        .certificates
+        .iter()
+        .filter_map(|der| keys::Certificate::from_der(der));
+    let subjects: Vec<String> = certificates.map(|one| one.subject).collect();
+    json!({ "says": format!("trusts {}", subjects.join(", ")), "body": { "subjects": subjects } })
+}
+
+fn target(target: &TargetBody) -> String {
+    let tls = match (target.tls, target.any_certificate) {
+        (0, _) => "",
+        (1, _) => " (tls Off)",
+        (2, true) => " (tls Encrypted)",
+        (2, false) => " (tls Required)",
+        (3, _) => " (tls Implicit)",
+        _ => " (tls unknown)",
+    };
+    let ca = match target.ca_secret.as_str() {
+        "" => String::new(),
+        secret => format!(" (CA {secret})"),
+    };
+    if target.host.contains(':') {
+        format!("[{}]:{}{tls}{ca}", target.host, target.port)
+    } else {
+        format!("{}:{}{tls}{ca}", target.host, target.port)
+    }
+}
+
+fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
+    // Look up the key before restoring a retired (no longer declared) domain's former name, so that
+    // such a domain never shows a key.
+    let has_key = signed.has_key(&body.tenant, &body.domain);
+    let retired = body.retired.take();
+    let is_retired = retired.is_some();
+    if let Some(former) = retired {
+        body.domain = former.domain;
+        (body.inbound, body.outbound) = (former.inbound, former.outbound);
+    }
+    let mut summary = vec![body.domain.clone()];
+    if is_retired {
+        summary.push(
+            "declared no more, and accepts nothing: only mail that waits goes by this".into(),
+        );
+    }
+    let inbound = body.inbound.as_ref().map(|inbound| {
+        let targets: Vec<String> = inbound.targets.iter().map(target).collect();
+        let route = match targets.is_empty() {
+            true => "by MX".to_owned(),
+            false => targets.join(", "),
+        };
+        let known = recipients(inbound.recipients.as_ref());
+        let verification = Verification::from_number(inbound.verification);
+        let verified = match verification {
+            Verification::Off => ", not verified",
+            Verification::Report => "",
+            Verification::Enforce => ", DMARC enforced",
+        };
+        summary.push(format!("in: {route}{}{verified}", known.0));
+        json!({ "class": inbound.class, "targets": targets, "recipients": known.1, "verification": verification })
+    });
+    let outbound = body.outbound.as_ref().map(|outbound| {
+        let networks = match outbound.networks.is_empty() {
+            true => "no networks, so only accounts may send".to_owned(),
+            false => outbound.networks.join(" "),
+        };
+        let smart_hosts: Vec<String> = outbound.smart_hosts.iter().map(smart_host).collect();
+        let by = match smart_hosts.is_empty() {
+            true => String::new(),
+            false => format!(", by {}", smart_hosts.join(" or ")),
+        };
+        summary.push(format!(
+            "out: {networks}, {}, class {}{by}",
+            signing_status(outbound, has_key),
+            outbound.class
+        ));
+        let return_path = Some(&outbound.return_path_domain).filter(|domain| !domain.is_empty());
+        summary.extend(return_path.map(|domain| format!("return path at {domain}")));
+        let signing = outbound.signing();
+        json!({ "class": outbound.class, "networks": outbound.networks, "sign": signing.sign,
+                "defer_unsigned": signing.defer_unsigned, "has_key": has_key, "smart_hosts": smart_hosts,
+                "limits": limits(outbound.limits.as_ref()), "return_path_domain": return_path,
+                "sign_headers": outbound.sign_headers })
+    });
+    json!({ "says": summary.join("; "),
+            "body": { "domain": body.domain, "tenant": body.tenant, "inbound": inbound, "outbound": outbound,
+                      "retired": is_retired } })
+}
+
+/// Describes recipient validation as text (empty if any address is accepted) and as JSON.
+fn recipients(body: Option<&RecipientsBody>) -> (String, Value) {
+    match body {
+        None => (String::new(), json!({ "mode": "Any" })),
+        Some(body) if body.mode == 1 => (
+            format!(", {} recipients listed", body.list.len()),
+            json!({ "mode": "List", "listed": body.list.len() }),
+        ),
+        Some(body) if body.mode == 2 => (
+            ", asked for recipients".into(),
+            json!({ "mode": "CallForward" }),
+        ),
+        Some(_) => (
+            ", recipients unknown to this program".into(),
+            json!({ "mode": null }),
+        ),
+    }
+}
+
+fn signing_status(outbound: &OutboundBody, has_key: bool) -> &'static str {
+    let signing = outbound.signing();
+    match (signing.sign, has_key, signing.defer_unsigned) {
+        (false, ..) => "unsigned",
+        (true, true, false) => "signed",
+        (true, true, true) => "signed, or it waits",
+        (true, false, false) => "unsigned, as it has no key",
+        (true, false, true) => "waits for a key",
+    }
+}
+
+fn smart_host(body: &SmartHostBody) -> String {
+    let mut at = body.target.as_ref().map(target).unwrap_or_default();
+    if !body.recipient_domains.is_empty() {
+        at += &format!(" for {}", body.recipient_domains.join(", "));
+    }
+    let mut login = match body.secret.as_str() {
+        "" => String::new(),
+        secret => format!(" with the login {secret}"),
+    };
+    if !body.mechanism.is_empty() {
+        login += &format!(" ({} only)", body.mechanism);
+    }
+    match body.sender.as_str() {
+        "" => format!("{at}{login}"),
+        sender => format!("{at}{login}, sent from {sender}"),
+    }
+}
+
+fn limits(body: Option<&LimitsBody>) -> Value {
+    let nonzero = |limit: u32| (limit > 0).then_some(limit);
+    let body = body.cloned().unwrap_or_default();
+    json!({ "messages_per_hour": nonzero(body.messages_per_hour), "recipients_per_hour": nonzero(body.recipients_per_hour) })
+}
+
+/// Describes an account. Password verifiers are never shown.
+fn account(body: AccountBody) -> Value {
+    let caveat = match (body.suspended, body.verifiers.is_empty()) {
+        (true, _) => ", suspended",
+        (_, true) => ", without a password yet",
+        _ => "",
+    };
+    let summary = format!(
+        "{} sends as {}{caveat}",
+        body.username,
+        body.senders.join(", ")
+    );
+    json!({ "says": summary, "body": {
+        "username": body.username, "senders": body.senders, "class": body.class, "networks": body.networks,
+        "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": limits(body.limits.as_ref()) } })
+}
+
+/// Returns the limits as JSON. `null` means unset, and 0 means no limit.
+fn shared_limits(body: Option<SharedLimitsBody>) -> Value {
+    let body = body.unwrap_or_default();
+    json!({ "connections": body.connections, "messages_per_second": body.messages_per_second,
+            "messages_per_hour": body.messages_per_hour })
+}
+
+/// Describes the cluster's overrides of the built-in delivery rate limits and reply rules, as text
+/// and as JSON.
+fn pacing(body: &PacingBody) -> (String, Value) {
+    let nonzero = |number: u32| (number > 0).then_some(number);
+    let providers = body.providers.iter().map(|one| {
+        json!({ "name": one.name, "mx": one.mx, "limits": shared_limits(one.limits),
+                "messages_per_connection": nonzero(one.messages_per_connection) })
+    });
+    let tenants = body.tenants.iter().map(|one| {
+        let limits = shared_limits(one.limits);
+        json!({ "name": one.name, "weight": one.weight, "limits": limits })
+    });
+    let replies = body.replies.iter().map(|one| {
+        let provider = (!one.provider.is_empty()).then_some(&one.provider);
+        json!({ "name": one.name, "provider": provider, "codes": one.codes, "enhanced": one.enhanced, "text": one.text,
+                "action": ReplyAction::from_number(one.action), "pause_seconds": nonzero(one.pause_seconds) })
+    });
+    let mut summary = format!(
+        "; pacing: {} provider(s), {} tenant(s), {} reply rule(s)",
+        body.providers.len(),
+        body.tenants.len(),
+        body.replies.len()
+    );
+    if body.without_built_in_replies {
+        summary += ", no built-in reply rules";
+    }
+    let all = json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
+                      "replies": replies.collect::<Vec<_>>(), "built_in_replies": !body.without_built_in_replies });
+    (summary, all)
+}
+
+fn cluster(body: ClusterBody) -> Value {
+    let reached = restrictions::describe_restrictions(&body)
+        .map_or_else(String::new, |rule| format!("; {rule}"));
+    let redirect_to = restrictions::redirect_to(&body).map(str::to_owned);
+    let (only_to, catch) = (
+        body.declared_only_to().to_vec(),
+        restrictions::catch_json(&body),
+    );
+    let (paced, pacing) = body.pacing.as_ref().map(pacing).unwrap_or_default();
+    let retry = body.retry.unwrap_or_default();
+    let notice = match retry.delay_notice_after_hours {
+        0 => "no notice of a delay".to_owned(),
+        hours => format!("notice of a delay after {hours} h"),
+    };
+    let resolvers = match body.resolvers.is_empty() {
+        true => "the system's name servers".to_owned(),
+        false => format!("name servers {}", body.resolvers.join(", ")),
+    };
+    let name = match body.hostname.as_str() {
+        "" => "without a hostname".to_owned(),
+        name => format!("called {name}"),
+    };
+    let addresses = match body.log_addresses {
+        0 => "Full",
+        1 => "Domain",
+        _ => "None",
+    };
+    let summary = format!(
+        "{name}{reached}; retries from {} s to {} s, gives up after {} h, {notice}; {resolvers}; addresses in logs: {addresses}{paced}",
+        retry.first_seconds, retry.max_seconds, retry.give_up_after_hours
+    );
+    let events = body
+        .events
+        .map(|events| json!({ "days": events.days, "max_share": events.max_share_percent }));
+    let suppression = body
+        .suppression
+        .map(|rule| json!({ "automatic": rule.automatic, "days": rule.days }));
+    let next_hop_networks = body.next_hop_networks.map(|list| list.networks);
+    json!({ "says": summary, "body": {
+        "next_hop_networks": next_hop_networks,
+        "max_token_lifetime_seconds": body.max_token_lifetime_seconds,
+        "only_to": only_to, "catch": catch, "redirect_to": redirect_to,
+        "events": events, "suppression": suppression, "sink_networks": body.sink_networks, "pacing": pacing,
+        "hostname": body.hostname, "log_addresses": addresses, "resolvers": body.resolvers, "retry": {
+        "first_seconds": retry.first_seconds, "max_seconds": retry.max_seconds,
+        "give_up_after_hours": retry.give_up_after_hours, "delay_notice_after_hours": retry.delay_notice_after_hours } } })
+}
+
+#[cfg(test)]
+mod tests {
+    use resource::compile_dir;
+
+    use super::*;
+
+    const DIR: &str = "\
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: shop}
+spec:
+  domain: shop.example
+  inbound: {targets: [{host: a.test, tls: Encrypted}, {host: '::1', port: 2525, tls: Required}], recipients: {mode: CallForward}}
+  outbound: {networks: [10.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s1, secretName: k}]}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: below}
+spec: {domain: '*.shop.example', outbound: {networks: [10.0.0.0/8]}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: hr}
+spec: {domain: hr.example, inbound: {recipients: {mode: List, list: [ann, bob]}, verification: Enforce}, outbound: {}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: SubmissionAccount
+metadata: {name: web}
+spec: {senders: [ann@shop.example], state: Suspended, verifiers: [VERIFIER]}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: EventSink
+metadata: {name: crm}
+spec: {url: 'https://crm.example/', secretName: crm, events: [bounced]}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: RelayCluster
+metadata: {name: postroad}
+spec:
+  hostname: mail.shop.example
+  logAddresses: Domain
+  delivery: {redirectTo: qa@shop.example}
+  access: {networks: [10.0.0.0/8], domainOwnership: Trust}
+  pacing:
+    providers: [{name: gmail, limits: {connections: 0}}]
+    replies: [{name: busy, codes: [421], action: PauseSender}]
+    builtInReplies: Disabled
+";
+
+    #[test]
+    fn document_summaries_are_accurate() {
+        let verifier = sasl::Verifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
+        let text = DIR.replace("VERIFIER", &verifier);
+        let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
+        let documents = compiled.documents.iter();
+        let bodies: BTreeMap<String, Bytes> = documents
+            .map(|one| (one.key.to_string(), one.body.clone()))
+            .collect();
+        let summary = |keys: &[&str]| {
+            let all = bodies
+                .keys()
+                .map(String::as_str)
+                .chain(keys.iter().copied());
+            let signed = SignedDomains::from_documents(all, &bodies);
+            let summary = bodies
+                .iter()
+                .map(|(key, body)| summarize_document(key, body, &signed)["says"].to_string());
+            summary.collect::<Vec<_>>().join("\n")
+        };
+        let with_key = summary(&["DkimKey/default/shop-s1"]);
+        for expected in [
+            "shop.example; in: a.test:25 (tls Encrypted), [::1]:2525 (tls Required), asked for recipients; out: 10.0.0.0/8, signed, class",
+            "*.shop.example; out: 10.0.0.0/8, signed, class",
+            "hr.example; in: by MX, 2 recipients listed, DMARC enforced; out: no networks, so only accounts may send, unsigned, as it has no key, class",
+            "called mail.shop.example; all mail is redirected to qa@shop.example",
+            "web@default sends as ann@shop.example, suspended",
+            "addresses in logs: Domain; pacing: 1 provider(s), 0 tenant(s), 1 reply rule(s), no built-in reply rules",
+            "sink crm posts bounced events of tenant default to https://crm.example/",
+        ] {
+            assert!(
+                with_key.contains(expected),
+                "{with_key}\n  without\n{expected}"
+            );
+        }
+        assert_eq!(
+            summary(&[]).matches("unsigned, as it has no key").count(),
+            3
+        );
+        let key = "RelayCluster/default/postroad";
+        let cluster = summarize_document(key, &bodies[key], &SignedDomains(BTreeSet::new()));
+        assert_eq!(cluster["body"]["redirect_to"], "qa@shop.example");
+        let pacing = &cluster["body"]["pacing"];
+        assert_eq!(
+            pacing["providers"][0]["limits"],
+            json!({ "connections": 0, "messages_per_second": null, "messages_per_hour": null })
+        );
+        assert_eq!(pacing["replies"][0]["action"], "PauseSender");
+    }
+}

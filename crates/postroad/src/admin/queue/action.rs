@@ -1,0 +1,232 @@
+//! `postroad queue hold|release|retry|drop`, which share their confirmation prompt and result
+//! output.
+
+use std::io::{BufRead, IsTerminal, Write};
+
+use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
+use serde_json::json;
+
+use super::{find, pending_action};
+use crate::admin::progress::Progress;
+use crate::admin::table::{format_size, sanitize};
+use crate::admin::{actor, connect, print_json};
+use crate::failure::Failure;
+use crate::settings::{self, Output};
+
+/// Maximum items per action. Larger selections must be split or narrowed.
+const ACT_ITEMS_MAX: usize = 1_000_000;
+
+/// Number of queue items processed between updates of the progress line: a few calls to the queue.
+const STEP_ITEMS: usize = 5_000;
+
+/// Maximum destinations named in the confirmation prompt.
+const DESTINATIONS_SHOWN_MAX: usize = 3;
+
+/// The phrases that describe an action and its results.
+pub struct ActionWording {
+    pub verb: &'static str,
+    pub done: &'static str,
+    /// The phrase that describes what happens to items that are currently being delivered.
+    pub in_delivery: &'static str,
+    /// The description of items that the action did not affect.
+    pub unaffected: &'static str,
+}
+
+pub fn words(action: AdminAction) -> ActionWording {
+    let (verb, done, marked, missing) = match action {
+        AdminAction::Hold => (
+            "hold",
+            "held",
+            "held if that fails",
+            "held before, or gone already",
+        ),
+        AdminAction::Release => (
+            "release",
+            "released, and due now",
+            "due now if that fails",
+            "not held, or gone already",
+        ),
+        AdminAction::Drop => ("drop", "dropped", "dropped if that fails", "gone already"),
+        AdminAction::Retry | AdminAction::Unspecified => (
+            "retry",
+            "due now",
+            "due again at once if no host can be reached",
+            "held (release them), or gone already",
+        ),
+    };
+    ActionWording {
+        verb,
+        done,
+        in_delivery: marked,
+        unaffected: missing,
+    }
+}
+
+/// Finds the items, asks for confirmation, applies the action and prints the result.
+///
+/// # Errors
+/// Exit code 2 without a selection, or if confirmation is needed and there is no terminal.
+pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), Failure> {
+    let words = words(action);
+    check_selection(words.verb, settings.filter.has_conditions(), settings.all)?;
+    let client = connect(&settings.connection)?;
+    let admin = client.admin();
+    let (items, more) = find(&client, &settings.filter, ACT_ITEMS_MAX).await?;
+    if more {
+        return Err(Failure::Failed(format!(
+            "more than {ACT_ITEMS_MAX} items match; use a narrower filter"
+        )));
+    }
+    // A drop is irreversible, so confirm even a single item.
+    let confirm_threshold = if action == AdminAction::Drop { 1 } else { 2 };
+    if items.len() >= confirm_threshold && !settings.yes {
+        confirm(words.verb, &items)?;
+    }
+    let refs: Vec<ItemRef> = items.iter().filter_map(|item| item.item.clone()).collect();
+    let mut progress = Progress::start("Updating items", Some(refs.len()));
+    let mut answer = ActResponse::default();
+    for step in refs.chunks(STEP_ITEMS) {
+        let part = admin
+            .apply_action(action, step.to_vec(), &actor(), &settings.reason)
+            .await?;
+        answer.done += part.done;
+        answer.marked += part.marked;
+        answer.marked_items.extend(part.marked_items);
+        answer.missing += part.missing;
+        progress.advance(step.len());
+    }
+    drop(progress);
+    let done = pending_action::count_done(&admin, action, &items, &answer.marked_items).await;
+    answer.done += done;
+    answer.marked = answer.marked.saturating_sub(done);
+    match settings.output {
+        Output::Json => print_json(
+            &json!({ "done": answer.done, "marked": answer.marked, "missing": answer.missing }),
+        ),
+        Output::Table => print!("{}", format_result(&words, &answer)),
+    }
+    Ok(())
+}
+
+/// Requires either a selection or `--all`. Giving both is ambiguous.
+fn check_selection(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
+    match (narrows, all) {
+        (true, false) | (false, true) => Ok(()),
+        (false, false) => Err(Failure::usage(format!(
+            "say which items to {verb}: message ids or a filter, or --all for every item of the queue"
+        ))),
+        (true, true) => Err(Failure::usage(format!(
+            "--all is every item of the queue, and the rest chooses some: leave out --all to {verb} only those"
+        ))),
+    }
+}
+
+/// Formats the result, one line per outcome.
+fn format_result(words: &ActionWording, answer: &ActResponse) -> String {
+    let verb = words.verb;
+    if (answer.done, answer.marked, answer.missing) == (0, 0, 0) {
+        return format!(
+            "{verb}: 0 item(s), as none matches; `postroad queue list` shows what there is\n"
+        );
+    }
+    let mut text = format!("{verb}: {} item(s) {}\n", answer.done, words.done);
+    if answer.marked > 0 {
+        let marked = answer.marked;
+        text += &format!(
+            "{marked} item(s) are being delivered at this moment; {}\n",
+            words.in_delivery
+        );
+    }
+    if answer.missing > 0 {
+        text += &format!("{} item(s) were {}\n", answer.missing, words.unaffected);
+    }
+    text
+}
+
+/// Shows the affected items and asks for confirmation. Fails without a terminal.
+fn confirm(verb: &str, items: &[ItemSummary]) -> Result<(), Failure> {
+    let description = confirmation_text(verb, items);
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::usage(format!(
+            "would {description}; nobody can be asked here, so say --yes"
+        )));
+    }
+    eprint!("{description}? [y/N] ");
+    let _ = std::io::stderr().flush();
+    let mut answer = String::new();
+    let _ = std::io::stdin().lock().read_line(&mut answer);
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::Failed("nothing was done".into())),
+    }
+}
+
+fn confirmation_text(verb: &str, items: &[ItemSummary]) -> String {
+    let mut destinations: Vec<&str> = items.iter().map(|i| i.destination.as_str()).collect();
+    destinations.sort_unstable();
+    destinations.dedup();
+    let total_bytes: u64 = items.iter().map(|item| item.size).sum();
+    let mut named = destinations[..destinations.len().min(DESTINATIONS_SHOWN_MAX)].join(", ");
+    if destinations.len() > DESTINATIONS_SHOWN_MAX {
+        named += ", …";
+    }
+    format!(
+        "{verb} {} item(s) to {} destination(s) ({}), {}",
+        items.len(),
+        destinations.len(),
+        sanitize(&named),
+        format_size(total_bytes)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requires_exactly_one_of_selection_and_all() {
+        assert!(
+            check_selection("drop", true, false).is_ok()
+                && check_selection("drop", false, true).is_ok()
+        );
+        for (both, text) in [
+            (false, "say which items to drop"),
+            (true, "leave out --all"),
+        ] {
+            let error = check_selection("drop", both, both).unwrap_err().to_string();
+            assert!(error.contains(text), "{error}");
+        }
+    }
+
+    #[test]
+    fn all_actions_use_the_same_result_format() {
+        let answer = ActResponse {
+            done: 3,
+            marked: 2,
+            missing: 1,
+            ..ActResponse::default()
+        };
+        let all = [
+            AdminAction::Hold,
+            AdminAction::Release,
+            AdminAction::Retry,
+            AdminAction::Drop,
+        ];
+        for action in all {
+            let words = words(action);
+            let text = format_result(&words, &answer);
+            let lines: Vec<&str> = text.lines().collect();
+            assert!(
+                lines[0].starts_with(&format!("{}: 3 item(s) ", words.verb)),
+                "{text}"
+            );
+            assert!(
+                lines[1].starts_with("2 item(s) are being delivered"),
+                "{text}"
+            );
+            assert!(lines[2].starts_with("1 item(s) were "), "{text}");
+            let none = format_result(&words, &ActResponse::default());
+            assert!(none.starts_with(&format!("{}: 0 item(s), as none", words.verb)));
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Tracks the effect of an admin action on items that were leased to a delivery node at the time.
+//!
+//! The queue only records the action as pending on such an item. A hold or drop takes effect when
+//! the node releases the item, which it does immediately unless the SMTP transaction has begun.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use proto::v1::{AdminAction, ItemRef, ItemSummary, ShowResponse};
+use rpc::client::AdminClient;
+
+/// How long to wait for delivery nodes to release leased items that have a pending hold or drop.
+/// Nodes check four times a second.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum concurrent item lookups.
+const CONCURRENCY: usize = 16;
+
+#[derive(Debug, PartialEq, Eq)]
+enum ActionProgress {
+    /// The action has taken effect.
+    Done,
+    /// A delivery node still has the item.
+    Pending,
+    /// The delivery attempt finished first, or the outcome is unknown.
+    Missed,
+}
+
+/// Counts the items in `marked` (leased when the action was requested) on which the action has
+/// since taken effect. `listed` is the items' state before the action.
+pub async fn count_done(
+    admin: &AdminClient,
+    action: AdminAction,
+    listed: &[ItemSummary],
+    marked: &[ItemRef],
+) -> u32 {
+    let waiting = listed.iter().filter(|item| item.state == "Waiting");
+    let waiting: HashSet<&ItemRef> = waiting.filter_map(|item| item.item.as_ref()).collect();
+    if !matches!(action, AdminAction::Hold | AdminAction::Drop) {
+        // Items that wait for a rate limit are already due.
+        return marked.iter().filter(|item| waiting.contains(item)).count() as u32;
+    }
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let (mut pending, mut done) = (marked.to_vec(), 0);
+    while !pending.is_empty() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let lookups = stream::iter(std::mem::take(&mut pending)).map(|item| async move {
+            let response = match proto::ulid(&item.message) {
+                Some(message) => admin.show(message).await.ok(),
+                None => None,
+            };
+            (item, response)
+        });
+        let mut lookups = lookups.buffer_unordered(CONCURRENCY);
+        while let Some((item, response)) = lookups.next().await {
+            // The action is already stored, so a failed lookup only makes the counts less exact.
+            let Some(response) = response else {
+                return done;
+            };
+            match progress(action, &item, waiting.contains(&item), &response) {
+                ActionProgress::Done => done += 1,
+                ActionProgress::Pending => pending.push(item),
+                ActionProgress::Missed => {}
+            }
+        }
+    }
+    done
+}
+
+fn progress(
+    action: AdminAction,
+    id: &ItemRef,
+    was_waiting: bool,
+    response: &ShowResponse,
+) -> ActionProgress {
+    let item = response
+        .items
+        .iter()
+        .find(|one| one.item.as_ref() == Some(id));
+    let is_done = match (item, response.finished.as_str()) {
+        (Some(item), _) if !item.node.is_empty() => return ActionProgress::Pending,
+        (Some(item), _) => item.state == "Held",
+        // The item is gone, but its outcome is not shown, because the message has other items or
+        // the caller is a tenant.
+        (None, "") => action == AdminAction::Drop && was_waiting,
+        // A message's outcome is `dropped` if any of its items was dropped.
+        (None, ending) => action == AdminAction::Drop && ending == "dropped",
+    };
+    if is_done {
+        ActionProgress::Done
+    } else {
+        ActionProgress::Missed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delivered_mail_is_not_counted_as_dropped_or_held() {
+        let ended = |action, was_waiting, ending: &str| {
+            let response = ShowResponse {
+                finished: ending.into(),
+                ..ShowResponse::default()
+            };
+            progress(action, &ItemRef::default(), was_waiting, &response)
+        };
+        assert_eq!(
+            ended(AdminAction::Drop, false, "dropped"),
+            ActionProgress::Done
+        );
+        assert_eq!(
+            ended(AdminAction::Drop, true, "delivered"),
+            ActionProgress::Missed
+        );
+        assert_eq!(ended(AdminAction::Drop, false, ""), ActionProgress::Missed);
+        assert_eq!(ended(AdminAction::Hold, true, ""), ActionProgress::Missed);
+    }
+}

@@ -1,0 +1,225 @@
+//! Connects to a mail server for interactive commands, reporting every kind of failure within
+//! seconds.
+
+use std::io::{self, Read};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
+
+use crate::failure::Failure;
+
+/// Timeout for DNS lookups. The system resolver would wait for half a minute.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a refused connection is retried, because a script may have just started the relay.
+const REFUSED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long to wait for a greeting before probing for implicit TLS. A silent server may be waiting
+/// for a handshake, or may just be slow.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An open connection to a mail server.
+pub struct ServerConnection {
+    pub socket: TcpStream,
+    /// Whether the server uses implicit TLS (RFC 8314).
+    pub implicit_tls: bool,
+}
+
+/// Connects and detects whether the server uses implicit TLS.
+///
+/// # Errors
+/// The connection fails. The error includes advice.
+pub fn connect(server: &str) -> Result<ServerConnection, Failure> {
+    connect_until(server, Instant::now() + REFUSED_RETRY_TIMEOUT)
+}
+
+/// Connects to `server`, retrying until `deadline` while the connection is refused.
+fn connect_until(server: &str, deadline: Instant) -> Result<ServerConnection, Failure> {
+    let addresses = addresses(server)?;
+    let reason = loop {
+        match connect_to_any(server, &addresses) {
+            Ok(connection) => return Ok(connection),
+            Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
+                break error.to_string();
+            }
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_PAUSE),
+            Err(error) => {
+                break format!(
+                    "{error}; the relay is not running there: start it, or give another --server"
+                );
+            }
+        }
+    };
+    Err(Failure::Unreachable(format!(
+        "cannot connect to {server}: {reason}"
+    )))
+}
+
+/// Tries each address once and returns the first connection, or the last error.
+fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerConnection> {
+    let mut last = io::Error::other("it has no address");
+    for &address in addresses {
+        let connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+        let greeted = connection.and_then(|socket| match greeting_timed_out(&socket) {
+            true => {
+                // Close the connection first, because some servers handle one client at a time.
+                drop(socket);
+                let begins_with_tls = begins_with_tls(address).unwrap_or(false);
+                if !begins_with_tls {
+                    eprintln!("postroad: {server} says nothing yet; its greeting is waited for");
+                }
+                let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+                Ok(ServerConnection {
+                    socket,
+                    implicit_tls: begins_with_tls,
+                })
+            }
+            false => Ok(ServerConnection {
+                socket,
+                implicit_tls: false,
+            }),
+        });
+        match greeted {
+            Ok(connection) => return Ok(connection),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+/// Resolves `server` on a separate thread, because the system resolver takes no timeout.
+fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
+    let (sender, receiver) = mpsc::channel();
+    let name = server.to_owned();
+    std::thread::spawn(move || {
+        let found = name.to_socket_addrs().map(Vec::from_iter);
+        // The receiver is gone if the lookup timed out.
+        let _ = sender.send(found);
+    });
+    match receiver.recv_timeout(LOOKUP_TIMEOUT) {
+        Ok(Ok(found)) => Ok(found),
+        Ok(Err(error)) => {
+            let port = server.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+            let advice = match port {
+                Some(Ok(_)) => "look at the name, and at the name servers in /etc/resolv.conf",
+                _ => "write it as HOST:PORT",
+            };
+            Err(Failure::Unreachable(format!(
+                "cannot find {server}: {error}; {advice}"
+            )))
+        }
+        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
+            Err(Failure::Unreachable(format!(
+                "cannot find {server}: no name server answered within {} s; look at /etc/resolv.conf, or write an address",
+                LOOKUP_TIMEOUT.as_secs()
+            )))
+        }
+    }
+}
+
+/// Returns whether no greeting arrived in time. Only peeks, so a greeting stays in the socket.
+fn greeting_timed_out(socket: &TcpStream) -> bool {
+    let bounded = socket.set_read_timeout(Some(GREETING_TIMEOUT));
+    let peeked = bounded.and_then(|()| socket.peek(&mut [0]));
+    peeked.is_err_and(|error| {
+        matches!(
+            error.kind(),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+        )
+    })
+}
+
+/// Probes for implicit TLS by sending a ClientHello on a new connection. Only a TLS server responds
+/// with a TLS record.
+fn begins_with_tls(address: SocketAddr) -> io::Result<bool> {
+    let config = ClientConfig::builder()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let name = ServerName::IpAddress(address.ip().into());
+    let mut client = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+    let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+    socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
+    client.write_tls(&mut socket)?;
+    // RFC 8446 section 5.1: the record type (alert or handshake) and the first byte of the version.
+    let mut record = [0; 2];
+    socket.read_exact(&mut record)?;
+    Ok(matches!(record, [21 | 22, 3]))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a server that responds with `answer`, called with the client's first bytes, if any.
+    fn server(answer: fn(&[u8]) -> &'static [u8]) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            for socket in listener.incoming().map_while(Result::ok) {
+                std::thread::spawn(move || {
+                    let mut socket = socket;
+                    let mut received = [0; 64];
+                    let read = socket.read(&mut received).unwrap_or(0);
+                    let _ = socket.write_all(answer(&received[..read]));
+                    // Wait until the client disconnects.
+                    let _ = socket.read(&mut received);
+                });
+            }
+        });
+        address
+    }
+
+    #[test]
+    fn distinguishes_implicit_tls_from_slow_greeting() {
+        // A TLS server responds to a ClientHello, here with an alert.
+        let tls = server(|received| match received.first() {
+            Some(22) => &[21, 3, 3, 0, 2, 2, 40],
+            _ => &[],
+        });
+        assert!(connect(&tls).unwrap().implicit_tls);
+        // A TLS server that handles one client at a time.
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            for mut socket in listener.incoming().map_while(Result::ok) {
+                if socket.read(&mut [0; 64]).is_ok_and(|read| read > 0) {
+                    let _ = socket.write_all(&[21, 3, 3, 0, 2, 2, 40]);
+                }
+            }
+        });
+        assert!(connect(&address).unwrap().implicit_tls);
+        let slow = server(|_| b"554 input came before the greeting\r\n");
+        assert!(!connect(&slow).unwrap().implicit_tls);
+    }
+
+    #[test]
+    fn a_refused_connection_is_retried_until_the_deadline() {
+        let address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
+        let error = connect_until(&address, Instant::now()).err().unwrap();
+        assert!(error.to_string().contains("not running there"), "{error}");
+
+        let listen = address.clone();
+        std::thread::spawn(move || {
+            std::thread::sleep(2 * RETRY_PAUSE);
+            let listener = TcpListener::bind(listen).unwrap();
+            for mut socket in listener.incoming().map_while(Result::ok) {
+                let _ = socket.write_all(b"220 late.example\r\n");
+            }
+        });
+        assert!(connect_until(&address, Instant::now() + Duration::from_secs(60)).is_ok());
+    }
+
+    #[test]
+    fn missing_port_error_shows_expected_format() {
+        let error = connect("127.0.0.1").err().unwrap().to_string();
+        assert!(error.contains("write it as HOST:PORT"), "{error}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Unseals DKIM keys from config documents, using the sealing keys that only delivery nodes have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use delivery::{MissingKeyPolicy, SigningKey};
+use resource::seal::{SEALING_KEY_BYTES, SealContext, SealingKey, SealingKeys};
+use resource::{Catalog, DocumentKey, Documents, Key};
+
+use crate::failure::Failure;
+
+/// A cache of decrypted (unsealed) DKIM keys, with the directory of the keys that decrypt them.
+pub struct SealedDkimKeys {
+    dir: Option<PathBuf>,
+    /// The last unsealed version of each document. It keeps signing while a newer one cannot be
+    /// unsealed.
+    unsealed: BTreeMap<DocumentKey, UnsealedKey>,
+    faults: BTreeMap<String, String>,
+}
+
+struct UnsealedKey {
+    document: Key,
+    pem: Vec<u8>,
+}
+
+impl SealedDkimKeys {
+    pub fn new(dir: Option<PathBuf>) -> SealedDkimKeys {
+        SealedDkimKeys {
+            dir,
+            unsealed: BTreeMap::new(),
+            faults: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether a key is unusable. Its sealing key may still arrive.
+    pub fn needs_retry(&self) -> bool {
+        !self.faults.is_empty()
+    }
+
+    /// Returns the usable signing keys, and the errors by document.
+    pub fn unseal(
+        &mut self,
+        documents: &Documents,
+        catalog: &Catalog,
+        cluster_id: &[u8],
+    ) -> (delivery::SigningKeys, BTreeMap<String, String>) {
+        self.unseal_all(documents, cluster_id);
+        let mut signing = delivery::SigningKeys::default();
+        for dkim in catalog.dkim() {
+            let missing = match dkim.defer_without_key {
+                true => MissingKeyPolicy::Defer,
+                false => MissingKeyPolicy::SendUnsigned,
+            };
+            signing.add_domain(&dkim.tenant, &dkim.domain, missing);
+            signing.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
+        }
+        for (name, key) in documents.signing_keys().filter(|(_, key)| key.active) {
+            // A key of another tenant never signs, whatever domain it claims.
+            let matches_key = |dkim: &&resource::DkimSettings| {
+                *dkim.domain == *key.domain && *dkim.tenant == *name.namespace
+            };
+            let (Some(dkim), Some(opened)) = (
+                catalog.dkim().iter().find(matches_key),
+                self.unsealed.get(name),
+            ) else {
+                continue;
+            };
+            if (&opened.document.domain, &opened.document.selector) != (&key.domain, &key.selector)
+            {
+                continue;
+            }
+            let added = SigningKey::from_pem(&key.selector, &opened.pem)
+                .is_ok_and(|one| signing.add(&dkim.tenant, &dkim.domain, one));
+            if !added {
+                let text = format!("{} has as many keys as can sign already", key.domain);
+                self.faults.insert(name.to_string(), text);
+            }
+        }
+        delivery::report_unusable_keys(self.faults.len());
+        (signing, self.faults.clone())
+    }
+
+    fn unseal_all(&mut self, documents: &Documents, cluster_id: &[u8]) {
+        self.faults.clear();
+        let known: BTreeSet<&DocumentKey> =
+            documents.signing_keys().map(|(name, _)| name).collect();
+        self.unsealed.retain(|name, _| known.contains(name));
+        if known.is_empty() {
+            return;
+        }
+        let sealing = match &self.dir {
+            Some(dir) => read_sealing_keys(dir),
+            None => Ok(SealingKeys::default()),
+        };
+        for (name, key) in documents.signing_keys() {
+            let former = self.unsealed.get_mut(name);
+            if let Some(former) = former.filter(|former| former.document.sealed == key.sealed) {
+                former.document = key.clone();
+                continue;
+            }
+            let opened = match &sealing {
+                Ok(sealing) => unseal_key(sealing, cluster_id, key),
+                Err(failure) => Err(failure.to_string()),
+            };
+            match opened {
+                Ok(pem) => {
+                    let of = key.clone();
+                    self.unsealed
+                        .insert(name.clone(), UnsealedKey { document: of, pem });
+                }
+                Err(fault) => drop(self.faults.insert(name.to_string(), fault)),
+            }
+        }
+    }
+}
+
+fn unseal_key(sealing: &SealingKeys, cluster_id: &[u8], key: &Key) -> Result<Vec<u8>, String> {
+    let cluster_id = <&[u8; 16]>::try_from(cluster_id);
+    let cluster_id = cluster_id.map_err(|_| "the cluster's id is not known yet".to_owned())?;
+    let context = SealContext::key(cluster_id, &key.domain, &key.selector);
+    let pem = sealing
+        .open(context, &key.sealed)
+        .map_err(|e| e.to_string())?;
+    SigningKey::from_pem(&key.selector, &pem).map_err(|error| format!("what is sealed {error}"))?;
+    Ok(pem)
+}
+
+/// Reads the sealing keys in a directory. Each file holds one key, as 32 bytes or their text
+/// encoding, and is named after the key. Dotfiles are skipped, because Kubernetes keeps volume
+/// versions there.
+///
+/// # Errors
+/// The directory is unreadable, or a file is not a key.
+pub fn read_sealing_keys(dir: &Path) -> Result<SealingKeys, Failure> {
+    let failed = |path: &Path, error: &dyn std::fmt::Display| {
+        Failure::Failed(format!(
+            "cannot read sealing keys in {}: {error}; --seal names a directory of files with {SEALING_KEY_BYTES} octets each, or with these in hexadecimal or base64",
+            ::keys::redacted_path(path)
+        ))
+    };
+    let mut keys = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(|e| failed(dir, &e))? {
+        let path = entry.map_err(|e| failed(dir, &e))?.path();
+        let name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        if name.starts_with('.') || !path.is_file() {
+            continue;
+        }
+        let bytes = ::keys::read_limited(&path).map_err(|e| failed(dir, &e))?;
+        let key = ::keys::sealing_key(&bytes)
+            .ok_or_else(|| failed(&path, &format!("the file has {} octets", bytes.len())))?;
+        keys.push(SealingKey::new(name, &key));
+    }
+    Ok(SealingKeys::new(keys))
+}

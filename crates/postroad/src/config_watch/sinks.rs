@@ -1,0 +1,74 @@
+//! Unseals the secrets of EventSinks on a delivery node.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use resource::seal::{Sealed, SealingKeys};
+use resource::{Catalog, DocumentKey, Documents, SinkSecrets};
+
+use super::read_sealing_keys;
+
+/// A cache of decrypted (unsealed) webhook secrets, with the directory of the keys that decrypt
+/// them.
+pub struct SealedSinks {
+    dir: Option<PathBuf>,
+    /// The last unsealed version of each document. It stays in use while a newer one cannot be
+    /// unsealed.
+    unsealed: BTreeMap<DocumentKey, (Sealed, SinkSecrets)>,
+    needs_retry: bool,
+}
+
+impl SealedSinks {
+    pub fn new(dir: Option<PathBuf>) -> SealedSinks {
+        SealedSinks {
+            dir,
+            unsealed: BTreeMap::new(),
+            needs_retry: false,
+        }
+    }
+
+    /// Returns whether a document could not be unsealed. Its sealing key may still arrive.
+    pub fn needs_retry(&self) -> bool {
+        self.needs_retry
+    }
+
+    /// Sets the secrets of the catalog's webhooks. Returns the errors by document.
+    pub fn unseal(
+        &mut self,
+        documents: &Documents,
+        cluster_id: &[u8],
+        catalog: &mut Catalog,
+    ) -> BTreeMap<String, String> {
+        let mut faults = BTreeMap::new();
+        let mut before = std::mem::take(&mut self.unsealed);
+        for (key, sealed) in documents.sink_secrets() {
+            let mut known = before.remove(key);
+            if known.as_ref().is_none_or(|(source, _)| source != sealed) {
+                match self.unseal_one(cluster_id, key, sealed) {
+                    Ok(secrets) => known = Some((sealed.clone(), secrets)),
+                    Err(fault) => drop(faults.insert(key.to_string(), fault)),
+                }
+            }
+            self.unsealed
+                .extend(known.map(|known| (key.clone(), known)));
+        }
+        self.needs_retry = !faults.is_empty();
+        catalog.set_sink_secrets(|key| self.unsealed.get(key).map(|(_, secrets)| secrets.clone()));
+        faults
+    }
+
+    fn unseal_one(
+        &self,
+        cluster_id: &[u8],
+        key: &DocumentKey,
+        sealed: &Sealed,
+    ) -> Result<SinkSecrets, String> {
+        let cluster_id =
+            <&[u8; 16]>::try_from(cluster_id).map_err(|_| "the cluster's id is not known yet")?;
+        let sealing = match &self.dir {
+            Some(dir) => read_sealing_keys(dir).map_err(|failure| failure.to_string())?,
+            None => SealingKeys::default(),
+        };
+        SinkSecrets::open(&sealing, cluster_id, key, sealed).map_err(|error| error.to_string())
+    }
+}

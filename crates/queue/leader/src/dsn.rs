@@ -1,0 +1,308 @@
+//! Composes DSNs. The leader writes each into the entry that records it.
+//!
+//! A DSN quotes the original message's header block. A recent body is in the cache. Otherwise
+//! another thread first reads the header from the log, and the decision resumes afterwards
+//! ([`PendingHeaderRead`]).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use message::code::report::EXPIRED;
+use message::dsn::ReportedRecipient;
+use message::{EnhancedCode, Ulid};
+use queue::{ItemId, Message, Owner, RecipientResult, SettleItem, Timestamp, Verdict};
+use resource::DsnSenderDomain;
+
+use crate::RequestId;
+use crate::planted::{Mutation as Bug, planted};
+
+/// Maximum bytes of the original header block quoted in a DSN.
+pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
+
+/// Prefix of the original message's ID in a DSN's `meta`.
+pub(super) const ORIGINAL_ID_PREFIX: &str = "about=";
+
+/// Whether the warning about a missing hostname has been logged.
+static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
+
+/// A leader's decision that is suspended until the original message's header has been read from
+/// disk for a DSN.
+pub enum PendingHeaderRead {
+    /// A delivery result with permanently failed recipients, which needs a bounce.
+    Settle(Box<SettleItem>, RequestId),
+    /// A delay notification, or an expiry if the flag is `true`.
+    Timer(ItemId, bool),
+    /// A batched DSN about a message's ended recipients, or about delayed ones if the flag is
+    /// `true`.
+    Report(Ulid, bool),
+}
+
+impl PendingHeaderRead {
+    /// Returns the Raft group of the message concerned.
+    pub fn group(&self, shards: u32) -> u32 {
+        let message = match self {
+            PendingHeaderRead::Settle(item, _) => item.item.message,
+            PendingHeaderRead::Timer(item, _) => item.message,
+            PendingHeaderRead::Report(message, _) => *message,
+        };
+        message::shard(message, shards) + 1
+    }
+}
+
+/// A recipient to include in a DSN.
+#[derive(Clone, Debug)]
+pub(super) struct DsnRecipient {
+    pub(super) address: String,
+    pub(super) result: Option<RecipientResult>,
+    /// The original recipient address with its type, from ORCPT.
+    pub(super) original: String,
+    /// Time of the last attempt, if known.
+    pub(super) attempt: Option<Timestamp>,
+    /// The tenant that owns the recipient's queue item, if it differs from the message's owner.
+    pub(super) owner: Option<Arc<Owner>>,
+}
+
+impl DsnRecipient {
+    pub(super) fn from_rows(recipient: &queue::Recipient, item: &queue::Item) -> DsnRecipient {
+        let dsn = recipient.dsn.as_ref();
+        let dsn = dsn.filter(|_| !planted(Bug::OrcptIgnored));
+        let original = dsn.map_or("", |dsn| &dsn.original);
+        DsnRecipient {
+            address: recipient.address.to_string(),
+            result: recipient.result.clone(),
+            original: message::notify::from_xtext(original),
+            attempt: None,
+            owner: item.owner.clone(),
+        }
+    }
+
+    /// Whether the sender had the right to relay to this recipient.
+    pub(super) fn has_principal(&self, message: &Message) -> bool {
+        match &self.owner {
+            Some(owner) => !owner.principal.is_empty(),
+            None => !message.origin.principal.is_empty(),
+        }
+    }
+}
+
+/// Whether a bounce includes the whole message. It does if the sender requested that and the
+/// message is within the header size limit.
+pub(super) fn returns_full_message(message: &Message) -> bool {
+    let returned = message.dsn.as_ref().and_then(|dsn| dsn.returned);
+    returned == Some(message::ReturnContent::Whole)
+        && message.size <= HEADER_BYTES_MAX
+        && !planted(Bug::RetIgnored)
+}
+
+/// The reason for a DSN.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reason {
+    /// The next hop rejected the recipient, or deferred it too late for a retry.
+    Failed,
+    /// The message expired without another attempt.
+    Expired,
+    /// Delivery is delayed and still being retried.
+    Delayed,
+    /// The message was relayed to a server that will not send a DSN (RFC 3461 section 5.2.2).
+    Relayed,
+}
+
+/// Returns the part after the last `@`.
+pub(super) fn domain_of(address: &str) -> &str {
+    address.rsplit_once('@').map_or("", |(_, domain)| domain)
+}
+
+pub(super) fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
+    if from.is_fallback && !HOSTNAME_WARNING_LOGGED.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            domain = from.domain,
+            "this relay has no name that other servers know, so delivery reports come from a domain of the tenant whose mail they are \
+             about; set --hostname, or hostname of the RelayCluster"
+        );
+    }
+}
+
+/// Logs and counts an undeliverable DSN. The original sender never learns the outcome. `last` is
+/// the next hop's latest reply.
+pub(super) fn log_undeliverable_dsn(
+    report: ItemId,
+    message: &Message,
+    last: Option<&RecipientResult>,
+) {
+    let about = message.origin.meta.strip_prefix(ORIGINAL_ID_PREFIX);
+    metrics::counter!("postroad_reports_undelivered_total").increment(1);
+    tracing::warn!(
+        report = %report.message,
+        about = about.unwrap_or("unknown"),
+        host = last.map_or("", |last| &*last.remote_host),
+        code = last.map_or(0, |last| last.code),
+        status = last.map_or("", |last| &*last.enhanced),
+        "a delivery report could not be delivered: the sender of the message is not told that it failed or is late"
+    );
+}
+
+impl Reason {
+    /// Returns the `kind` metric label. A failure counts as an expiry if no recipient was rejected
+    /// permanently.
+    pub(super) fn label(self, recipients: &[DsnRecipient]) -> &'static str {
+        let mut results = recipients.iter().filter_map(|told| told.result.as_ref());
+        let refused = results.any(|result| result.verdict == Verdict::Failed);
+        match self {
+            Reason::Failed if refused => "failed",
+            Reason::Failed | Reason::Expired => "expired",
+            Reason::Delayed => "delayed",
+            Reason::Relayed => "relayed",
+        }
+    }
+}
+
+pub(super) fn to_reported_recipient(
+    recipient: &DsnRecipient,
+    reason: Reason,
+    will_retry_until_millis: Option<u64>,
+) -> ReportedRecipient<'_> {
+    let result = recipient.result.as_ref();
+    // Use class 5 only for permanent rejections (RFC 3463 section 2). Reporting 5.1.1 for a 450
+    // that repeated until expiry would make senders remove a valid address.
+    let refused = result.is_some_and(|r| r.verdict == Verdict::Failed);
+    let enhanced_code = result
+        .filter(|_| reason != Reason::Expired)
+        .and_then(|r| EnhancedCode::parse(&r.enhanced));
+    let status = match enhanced_code {
+        Some(enhanced_code) => EnhancedCode {
+            class: match reason {
+                Reason::Relayed => 2,
+                _ if refused => 5,
+                _ => 4,
+            },
+            ..enhanced_code
+        },
+        None if reason == Reason::Relayed => EnhancedCode::new(2, 0, 0),
+        None if refused => EnhancedCode::new(5, 0, 0),
+        None => EXPIRED,
+    };
+    let words = match reason {
+        Reason::Failed => "The next server refused it, or it could not be delivered in time.",
+        Reason::Expired => "It could not be delivered in time and is given up.",
+        Reason::Delayed => "It could not be delivered yet. It is still being tried.",
+        Reason::Relayed => "The next server took it.",
+    };
+    ReportedRecipient {
+        address: &recipient.address,
+        original: &recipient.original,
+        status,
+        reply: result.filter(|r| r.code > 0).map(|r| (r.code, &*r.text)),
+        reason: result
+            .filter(|r| r.code == 0 && !r.text.is_empty())
+            .map_or(words, |r| &*r.text),
+        // RFC 3464 2.3.5: name only a host that reported the status, not one that was merely
+        // dialed.
+        remote_host: result
+            .filter(|r| !r.never_reached || r.code > 0)
+            .map(|r| &*r.remote_host)
+            .filter(|h| !h.is_empty()),
+        last_attempt_millis: recipient.attempt.map(|at| at.0),
+        will_retry_until_millis,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn result(code: u16, never_reached: bool) -> RecipientResult {
+        RecipientResult {
+            recipient: 0,
+            verdict: Verdict::Deferred,
+            code,
+            enhanced: "4.4.1".into(),
+            text: "why".into(),
+            remote_host: "mx.example.net".into(),
+            remote_address: "".into(),
+            tls: "".into(),
+            connect_ms: 0,
+            total_ms: 0,
+            dkim_selectors: Vec::new(),
+            never_reached,
+            ambiguous: false,
+            dsn_passed: false,
+            smart_host: false,
+            reason: None,
+            suppressed: false,
+        }
+    }
+
+    fn dsn_recipient(result: Option<RecipientResult>, attempt: Option<Timestamp>) -> DsnRecipient {
+        DsnRecipient {
+            address: "a@b.example".into(),
+            result,
+            original: String::new(),
+            attempt,
+            owner: None,
+        }
+    }
+
+    #[test]
+    fn dsn_names_remote_host_only_if_it_was_reached() {
+        let names_host = |result: RecipientResult| {
+            let told = dsn_recipient(Some(result), Some(Timestamp(7)));
+            let reported = to_reported_recipient(&told, Reason::Failed, None);
+            assert_eq!(reported.last_attempt_millis, Some(7));
+            reported.remote_host.is_some()
+        };
+        assert!(names_host(result(451, false)) && names_host(result(0, false)));
+        assert!(names_host(result(421, true)));
+        assert!(!names_host(result(0, true)));
+    }
+
+    #[test]
+    fn dsn_without_permanent_rejection_counts_as_expired() {
+        let mut recipients = vec![
+            dsn_recipient(None, None),
+            dsn_recipient(Some(result(450, false)), None),
+        ];
+        assert_eq!(Reason::Failed.label(&recipients), "expired");
+        assert_eq!(Reason::Delayed.label(&recipients), "delayed");
+        let refused = RecipientResult {
+            verdict: Verdict::Failed,
+            ..result(550, false)
+        };
+        recipients.push(dsn_recipient(Some(refused), None));
+        assert_eq!(Reason::Failed.label(&recipients), "failed");
+    }
+
+    /// A 450 that repeats until expiry must not be reported as 5.1.1, or senders remove valid
+    /// addresses.
+    #[test]
+    fn only_permanent_rejections_get_class_five() {
+        let status = |verdict, enhanced: &str, reason| {
+            let result = RecipientResult {
+                verdict,
+                enhanced: enhanced.into(),
+                ..result(450, false)
+            };
+            let told = dsn_recipient(Some(result), None);
+            to_reported_recipient(&told, reason, None)
+                .status
+                .to_string()
+        };
+        assert_eq!(status(Verdict::Deferred, "4.1.1", Reason::Failed), "4.1.1");
+        assert_eq!(status(Verdict::Deferred, "", Reason::Failed), "4.4.7");
+        assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Expired), "4.4.7");
+        // A delay notification keeps the specific status, such as a full mailbox.
+        assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Delayed), "4.2.2");
+        // Some servers reply `550 4.1.1`. The class is corrected to 5 to match the permanent
+        // rejection.
+        assert_eq!(status(Verdict::Failed, "4.1.1", Reason::Failed), "5.1.1");
+        assert_eq!(status(Verdict::Failed, "", Reason::Failed), "5.0.0");
+        assert_eq!(
+            status(Verdict::Delivered, "2.6.0", Reason::Relayed),
+            "2.6.0"
+        );
+        let never = dsn_recipient(None, None);
+        assert_eq!(
+            to_reported_recipient(&never, Reason::Failed, None).status,
+            EXPIRED
+        );
+    }
+}

@@ -1,0 +1,60 @@
+//! A shard leader's output as plain values, which the calling runtime carries out. No channels are
+//! involved.
+
+use proto::v1;
+use proto::v1::lease_event::What;
+use proto::v1::{AppendOutcome, SettleOutcome};
+use replica::node::Proposal;
+
+use super::PendingHeaderRead;
+use crate::{BodyPiece, Outgoing, RequestId, StreamId, Ticket};
+
+/// The log proposals, disk reads, responses and stream events that a shard leader asks its caller
+/// to carry out.
+#[derive(Default)]
+pub struct LeaderOutput {
+    /// Entries to propose, in order.
+    pub proposals: Vec<Proposal>,
+    /// Requests to answer when their proposal commits, without involving the leader.
+    pub at_commit: Vec<(Ticket, RequestId)>,
+    /// Header blocks to read. The pending work resumes when they arrive.
+    pub reads: Vec<(PendingHeaderRead, Vec<BodyPiece>)>,
+    /// Responses to send. Whatever a response promises is already committed.
+    pub answers: Vec<(RequestId, Answer)>,
+    /// Events to send on delivery nodes' Lease streams, in order.
+    pub events: Vec<(StreamId, Outgoing)>,
+}
+
+/// A shard leader's response to an append, settle, admin or record request.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Answer {
+    /// Response on an Append stream, with the new leader's address if known.
+    Append(AppendOutcome, String),
+    /// Response on a Settle stream, with the new leader's address if known.
+    Settle(SettleOutcome, String),
+    /// Response to an admin action.
+    Act(v1::ActResponse),
+    /// Response to a record write.
+    Records(v1::WriteRecordsResponse),
+}
+
+impl LeaderOutput {
+    pub(super) fn answer_append(&mut self, request: RequestId, outcome: AppendOutcome) {
+        let answer = Answer::Append(outcome, String::new());
+        self.answers.push((request, answer));
+    }
+
+    pub(super) fn answer_settle(&mut self, request: RequestId, outcome: SettleOutcome) {
+        let answer = Answer::Settle(outcome, String::new());
+        self.answers.push((request, answer));
+    }
+
+    /// Queues a shard's event for a Lease stream.
+    pub fn event(&mut self, stream: StreamId, shard: u32, what: What) {
+        let event = v1::LeaseEvent {
+            shard,
+            what: Some(what),
+        };
+        self.events.push((stream, Outgoing::Event(Box::new(event))));
+    }
+}

@@ -1,0 +1,147 @@
+//! Daily recipient quota of a smart host, tracked in hourly buckets. Performs no I/O.
+
+use proto::v1::{ReservedHour, ReservedRecipients};
+
+const HOUR_MS: u64 = 60 * 60 * 1000;
+/// Number of past hours that count: 24, plus one because a day can start mid-hour, plus one because
+/// delivery nodes use a reservation up to an hour later.
+const HOURS_BEFORE: u64 = 25;
+
+/// Result of a reservation request.
+#[derive(Debug, PartialEq)]
+pub enum Reservation {
+    /// The number of recipients granted, and the new state to store.
+    Some(u32, ReservedRecipients),
+    /// No quota is available before this time, in milliseconds since the Unix epoch.
+    RetryAt(u64),
+}
+
+/// Reserves up to `wanted` recipients from the daily `limit`.
+pub fn reserve(
+    mut buckets: ReservedRecipients,
+    limit: u32,
+    wanted: u32,
+    now_ms: u64,
+) -> Reservation {
+    let current_hour = now_ms / HOUR_MS;
+    buckets
+        .hours
+        .retain(|one| one.hour + HOURS_BEFORE >= current_hour);
+    // Move buckets written by a fast clock to the current hour, so they count for only one more
+    // day.
+    let mut is_redated = false;
+    for one in buckets
+        .hours
+        .iter_mut()
+        .filter(|one| one.hour > current_hour + 1)
+    {
+        (one.hour, is_redated) = (current_hour, true);
+    }
+    let used: u64 = buckets
+        .hours
+        .iter()
+        .map(|one| u64::from(one.recipients))
+        .sum();
+    let left = u64::from(limit).saturating_sub(used);
+    let granted = wanted.min(u32::try_from(left).unwrap_or(u32::MAX));
+    if granted == 0 && !is_redated {
+        let oldest = buckets.hours.iter().map(|one| one.hour).min();
+        let free = oldest.unwrap_or(current_hour) + HOURS_BEFORE + 1;
+        return Reservation::RetryAt(free * HOUR_MS);
+    }
+    match buckets
+        .hours
+        .iter_mut()
+        .find(|one| one.hour == current_hour)
+    {
+        Some(hour) => hour.recipients = hour.recipients.saturating_add(granted),
+        None => buckets.hours.push(ReservedHour {
+            hour: current_hour,
+            recipients: granted,
+        }),
+    }
+    Reservation::Some(granted, buckets)
+}
+
+/// Returns whether all reservations have expired.
+pub fn is_expired(buckets: &ReservedRecipients, now_ms: u64) -> bool {
+    let current_hour = now_ms / HOUR_MS;
+    buckets
+        .hours
+        .iter()
+        .all(|one| one.hour + HOURS_BEFORE < current_hour)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const START: u64 = 500_000 * HOUR_MS;
+
+    #[test]
+    fn quota_is_released_after_a_day() {
+        let none = ReservedRecipients::default();
+        let Reservation::Some(80, buckets) = reserve(none, 100, 80, START + 1) else {
+            panic!("there is room");
+        };
+        let Reservation::Some(20, buckets) = reserve(buckets, 100, 80, START + 2 * HOUR_MS) else {
+            panic!("there is room for twenty");
+        };
+        let free = START + 26 * HOUR_MS;
+        let later = reserve(buckets.clone(), 100, 1, START + 3 * HOUR_MS);
+        assert_eq!(later, Reservation::RetryAt(free));
+        assert_eq!(
+            reserve(buckets.clone(), 100, 1, free - 1),
+            Reservation::RetryAt(free)
+        );
+        assert!(matches!(
+            reserve(buckets.clone(), 100, 90, free),
+            Reservation::Some(80, _)
+        ));
+        assert!(!is_expired(&buckets, free) && is_expired(&buckets, free + 2 * HOUR_MS));
+        // Nothing is granted when the limit has been lowered below the amount already used.
+        assert_eq!(
+            reserve(buckets, 10, 1, START + 3 * HOUR_MS),
+            Reservation::RetryAt(free)
+        );
+    }
+
+    #[test]
+    fn future_reservation_expires_a_day_after_clock_fix() {
+        let ahead = START + 720 * HOUR_MS;
+        let Reservation::Some(100, buckets) = reserve(Default::default(), 100, 100, ahead) else {
+            panic!("there is room");
+        };
+        let Reservation::Some(0, buckets) = reserve(buckets, 100, 1, START) else {
+            panic!("the new date is stored");
+        };
+        let free = START + 26 * HOUR_MS;
+        assert_eq!(reserve(buckets, 100, 1, START), Reservation::RetryAt(free));
+    }
+
+    proptest! {
+        /// No 24-hour window exceeds the limit, no matter when in the following hour a node uses
+        /// its reservation.
+        #[test]
+        fn no_24_hours_have_more_than_the_limit(
+            requests in proptest::collection::vec((0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS), 1..80), limit in 1u32..200,
+        ) {
+            let (mut buckets, mut now, mut used) = (ReservedRecipients::default(), START, Vec::new());
+            for (pause, wanted, later) in requests {
+                now += pause;
+                if let Reservation::Some(granted, next) = reserve(buckets.clone(), limit, wanted, now) {
+                    prop_assert!(granted > 0 && granted <= wanted);
+                    used.push((now + later, granted));
+                    buckets = next;
+                }
+            }
+            for (from, _) in &used {
+                let day = used.iter().filter(|(at, _)| (*from..*from + 24 * HOUR_MS).contains(at));
+                let sum: u32 = day.map(|(_, recipients)| recipients).sum();
+                prop_assert!(sum <= limit, "{sum} of {limit}");
+            }
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Read-only shard queries, answered on the state thread from applied state, and reads of message
+//! headers.
+
+mod rate_limited;
+pub mod tenant;
+
+use std::sync::mpsc::{Receiver, Sender};
+
+use bytes::{Bytes, BytesMut};
+use leader::BodyPiece;
+use leader::{PendingHeaderRead, ShardRows};
+use proto::v1;
+use queue::view::{self, Filter, MessageDetails, StateName};
+use queue::{Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp};
+use replica::collect::{BodyReadError, BodyReader};
+use replica::wire::log::{message_id, to_item_ref};
+
+use crate::event::{ShardRequest, StateEvent};
+use crate::runtime::{BodyRepairer, FetchError};
+pub use rate_limited::LeaderView;
+
+/// Default number of items or destinations per response.
+const DEFAULT_PAGE_SIZE: usize = 1_000;
+
+impl ShardRequest {
+    /// Returns the shard being queried.
+    pub fn shard(&self) -> u32 {
+        match self {
+            ShardRequest::Summary(r, _) => r.shard,
+            ShardRequest::List(r, _) => r.shard,
+            ShardRequest::Show(r, _) => r.shard,
+            ShardRequest::Act(r, _) => r.shard,
+            ShardRequest::TenantScoped(_, question) => question.shard(),
+            ShardRequest::Locate(r, _) => r.shard,
+        }
+    }
+
+    /// Responds with a redirect to the leader. Send errors are ignored because the caller may have
+    /// disconnected.
+    pub fn not_leader(self, leader_address: String) {
+        let not_leader = Some(v1::NotLeader {
+            leader_address: leader_address.clone(),
+        });
+        match self {
+            ShardRequest::Summary(_, to) => drop(to.send(v1::SummaryResponse {
+                not_leader,
+                ..Default::default()
+            })),
+            ShardRequest::List(_, to) => drop(to.send(v1::ListResponse {
+                not_leader,
+                ..Default::default()
+            })),
+            ShardRequest::Show(_, to) => drop(to.send(v1::ShowResponse {
+                not_leader,
+                ..Default::default()
+            })),
+            ShardRequest::Act(_, to) => drop(to.send(v1::ActResponse {
+                not_leader,
+                ..Default::default()
+            })),
+            ShardRequest::TenantScoped(_, question) => question.not_leader(leader_address),
+            ShardRequest::Locate(_, to) => drop(to.send(Err(leader_address))),
+        }
+    }
+}
+
+/// Answers a read-only shard query on its reply channel. Ignores `Act` and `TenantScoped` requests,
+/// which the caller handles.
+pub fn answer(query: ShardRequest, rows: &mut impl ShardRows, leader_view: &LeaderView<'_>) {
+    match query {
+        ShardRequest::Summary(request, to) => drop(to.send(summary(&request, rows, leader_view))),
+        ShardRequest::List(request, to) => drop(to.send(list(&request, rows, leader_view))),
+        ShardRequest::Show(request, to) => drop(to.send(show(&request, rows, leader_view))),
+        ShardRequest::Locate(request, to) => drop(to.send(Ok(locate(&request, rows)))),
+        ShardRequest::Act(..) | ShardRequest::TenantScoped(..) => {}
+    }
+}
+
+fn page_size(wanted: u32) -> usize {
+    if wanted == 0 {
+        DEFAULT_PAGE_SIZE
+    } else {
+        wanted as usize
+    }
+}
+
+fn summary(
+    request: &v1::SummaryRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::SummaryResponse {
+    let from =
+        (!request.from.is_empty()).then(|| message::Destination::from_canonical(&request.from));
+    let summary = view::summary(rows, from.as_ref(), page_size(request.limit));
+    let limited = live.limited_counts(rows);
+    let all_limited: u64 = limited.values().sum();
+    let destinations = summary.destinations.iter().map(|(destination, counts)| {
+        let limited = limited.get(destination).copied().unwrap_or(0);
+        v1::DestinationSummary {
+            destination: destination.to_string(),
+            waiting: counts.waiting + limited,
+            leased: counts.leased.saturating_sub(limited),
+            held: counts.held,
+        }
+    });
+    v1::SummaryResponse {
+        not_leader: None,
+        messages: summary.shard.messages,
+        waiting: summary.shard.waiting + all_limited,
+        leased: summary.shard.leased.saturating_sub(all_limited),
+        held: summary.shard.held,
+        destinations: destinations.collect(),
+        cluster_time_ms: live.time.0,
+        partial: false,
+        next: summary
+            .next
+            .map(|next| next.to_string())
+            .unwrap_or_default(),
+    }
+}
+
+fn list(
+    request: &v1::ListRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ListResponse {
+    let wire = request.filter.clone().unwrap_or_default();
+    let some = |text: String| (!text.is_empty()).then_some(text);
+    let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
+    let filter = Filter {
+        message: message_id(&wire.message).ok(),
+        sender: some(wire.sender).map(normalize_address),
+        recipient: some(wire.recipient).map(normalize_address),
+        destination: some(wire.destination).map(|d| match message::Host::parse(&d) {
+            Ok(host) => host.destination(),
+            Err(_) => message::Destination::from_canonical(&d),
+        }),
+        tenant: some(wire.tenant),
+        state: match wire.state.as_str() {
+            // "Waiting" also matches leased items that are blocked by a rate limit, so this filter
+            // is applied after the listing.
+            "Waiting" => None,
+            "Leased" => Some(StateName::Leased),
+            "Held" => Some(StateName::Held),
+            "Settled" => Some(StateName::Settled),
+            _ => None,
+        },
+        arrived_until: time(wire.arrived_until_ms),
+        expires_until: time(
+            live.leader
+                .clock_offset()
+                .to_cluster(wire.expires_until_ms)
+                .0,
+        ),
+    };
+    let after = replica::wire::log::item_ref(request.after.clone()).ok();
+    let list = view::list(rows, &filter, after, page_size(request.limit));
+    let mut items = Vec::with_capacity(list.items.len());
+    for l in &list.items {
+        let recipients = l.recipients.iter().map(ToString::to_string).collect();
+        let last = l.last_deferral.as_ref();
+        items.push(v1::ItemSummary {
+            recipients,
+            ..item_summary(l.id, &l.item, &l.message, l.node.as_deref(), last, live)
+        });
+    }
+    if matches!(wire.state.as_str(), "Waiting" | "Leased") {
+        items.retain(|item| item.state == wire.state);
+    }
+    v1::ListResponse {
+        not_leader: None,
+        items,
+        more: list.next.is_some(),
+        next: list.next.map(to_item_ref),
+    }
+}
+
+/// Normalizes user input (U-labels, upper case) to the stored address form. An invalid address
+/// matches nothing.
+fn normalize_address(address: String) -> String {
+    message::Mailbox::parse(&address, true).map_or(address, |mailbox| mailbox.to_string())
+}
+
+fn item_summary(
+    id: ItemId,
+    item: &Item,
+    message: &Message,
+    node: Option<&str>,
+    last: Option<&RecipientResult>,
+    live: &LeaderView<'_>,
+) -> v1::ItemSummary {
+    let waits = matches!(item.state, ItemState::Waiting { .. });
+    let pause = live.leader.item_pause(item, message).filter(|_| waits);
+    let (paused_until, paused) = pause.unwrap_or_default();
+    let (state, due_ms, reason) = match &item.state {
+        ItemState::Waiting { due } if item.reason.is_empty() && item.lost_attempts > 0 => {
+            let lost = "the delivery node that had it ended, and did not say what became of it";
+            ("Waiting", due.0, lost.to_owned())
+        }
+        ItemState::Waiting { due } => ("Waiting", due.0, deferral_reason(item, last)),
+        ItemState::Leased { deadline, .. } => ("Leased", deadline.0, deferral_reason(item, last)),
+        ItemState::Held { reason } => ("Held", 0, reason.to_string()),
+        ItemState::Settled => {
+            let due = message.pending_dsn.map_or(0, |untold| untold.due.0);
+            let why = "its sender is told what became of it";
+            ("Settled", due, why.to_owned())
+        }
+    };
+    let offset = live.leader.clock_offset();
+    let mut summary = v1::ItemSummary {
+        item: Some(to_item_ref(id)),
+        destination: item.destination.to_string(),
+        state: state.to_owned(),
+        tenant: item.tenant(message).to_string(),
+        class: item.class(message).to_string(),
+        return_path: message.return_path.to_string(),
+        size: message.size,
+        arrived_ms: message.arrived.0,
+        due_ms: offset.to_wall(Timestamp(due_ms)),
+        expires_ms: offset.to_wall(message.expires),
+        attempts: item.attempts,
+        reason,
+        recipients: Vec::new(),
+        unreached: item.unreached_attempts,
+        recipient_count: item.recipients_left,
+        node: node.unwrap_or_default().to_owned(),
+        paused: paused.to_string(),
+        paused_until_ms: offset.to_wall(paused_until),
+        limit: String::new(),
+    };
+    live.add_limit(id, item, &mut summary);
+    summary
+}
+
+/// Describes why an item was not delivered. Includes the SMTP code if any, and the host if it
+/// rejected the connection.
+fn deferral_reason(item: &Item, last: Option<&RecipientResult>) -> String {
+    match last {
+        None => item.reason.to_string(),
+        Some(last) if last.code == 0 => last.text.to_string(),
+        Some(last) if last.never_reached => format!(
+            "{} takes no connection: {} {}",
+            last.remote_host, last.code, last.text
+        ),
+        Some(last) => format!("{} {}", last.code, last.text),
+    }
+}
+
+fn show(
+    request: &v1::ShowRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ShowResponse {
+    let Ok(id) = message_id(&request.message) else {
+        return v1::ShowResponse::default();
+    };
+    match view::show(rows, id) {
+        MessageDetails::Unknown => v1::ShowResponse::default(),
+        MessageDetails::Finished(row) => {
+            let finished = match row.outcome {
+                MessageOutcome::Delivered => "delivered",
+                MessageOutcome::Failed => "failed",
+                MessageOutcome::Dropped => "dropped",
+            };
+            v1::ShowResponse {
+                found: true,
+                finished: finished.to_owned(),
+                ..Default::default()
+            }
+        }
+        MessageDetails::Live {
+            message,
+            items,
+            recipients,
+        } => {
+            let items = items.iter().map(|(id, item)| {
+                let node = view::lease_holder(rows, item);
+                let own = recipients.iter().filter(|(key, _)| key.item == *id);
+                let last = view::last_deferral(own.map(|(_, row)| row), item);
+                item_summary(*id, item, &message, node.as_deref(), last, live)
+            });
+            let recipients = recipients.iter().map(|(id, row)| v1::ShownRecipient {
+                item: Some(to_item_ref(id.item)),
+                recipient: id.number,
+                address: row.address.to_string(),
+                result: row.result.as_ref().map(replica::wire::log::result_to_wire),
+            });
+            v1::ShowResponse {
+                not_leader: None,
+                found: true,
+                items: items.collect(),
+                origin: Some(replica::wire::log::origin_to_wire(&message.origin)),
+                recipients: recipients.collect(),
+                finished: String::new(),
+            }
+        }
+    }
+}
+
+/// Returns the log locations of a body range, or nothing if the message no longer exists.
+fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiece> {
+    let Ok(id) = message_id(&request.message) else {
+        return Vec::new();
+    };
+    let Some(message) = rows.messages().get(&id) else {
+        return Vec::new();
+    };
+    let (mut skip, mut left) = (request.offset, u64::from(request.length));
+    let mut pieces = Vec::new();
+    for extent in &message.body {
+        if skip >= extent.length {
+            skip -= extent.length;
+            continue;
+        }
+        let length = (extent.length - skip).min(left);
+        if length == 0 {
+            break;
+        }
+        let Some(location) = rows.locate(extent.index) else {
+            return Vec::new();
+        };
+        pieces.push(BodyPiece {
+            index: extent.index,
+            location,
+            offset: extent.offset + skip,
+            length,
+        });
+        left -= length;
+        skip = 0;
+    }
+    pieces
+}
+
+/// Reads a piece of a body. Blocking.
+///
+/// # Errors
+/// The message has left the queue, or the disk read failed. The error includes the expected
+/// location.
+pub fn read_piece(
+    reader: &BodyReader,
+    group: u32,
+    piece: &BodyPiece,
+) -> Result<Bytes, BodyReadError> {
+    let (offset, length) = (piece.offset as u32, piece.length as u32);
+    reader.read_data(piece.location, group, piece.index, offset, length)
+}
+
+/// Reads a complete body, fetching locally unreadable pieces from another replica.
+fn read_body(
+    reader: &BodyReader,
+    mender: &BodyRepairer,
+    group: u32,
+    pieces: &[BodyPiece],
+) -> Result<Bytes, FetchError> {
+    let mut all = BytesMut::new();
+    for piece in pieces {
+        let read = read_piece(reader, group, piece)
+            .or_else(|unread| mender.fetch_piece_blocking(group, piece, &unread))?;
+        all.extend_from_slice(&read);
+    }
+    Ok(all.freeze())
+}
+
+/// A request to read a message header for a DSN: the Raft group, the leader's operation that waits
+/// for the header, and the header's location in the log.
+pub type HeaderRead = (u32, PendingHeaderRead, Vec<BodyPiece>);
+
+/// Reads message headers sequentially, so that a burst of failures in an old backlog does not spawn
+/// a burst of threads. The queue is bounded by the node's limit on concurrent settle requests.
+///
+/// A DSN without the header is better than none, so read errors are only logged. Exits with the
+/// state thread.
+pub fn read_headers(
+    reader: &BodyReader,
+    mender: &BodyRepairer,
+    from: &Receiver<HeaderRead>,
+    to: &Sender<StateEvent>,
+) {
+    while let Ok((group, pending, pieces)) = from.recv() {
+        let header = read_body(reader, mender, group, &pieces).unwrap_or_else(|error| {
+            tracing::warn!(
+                group,
+                error = error.to_string(),
+                "a report goes without the header of its message"
+            );
+            Bytes::new()
+        });
+        let _ = to.send(StateEvent::HeaderRead(pending, header));
+    }
+}

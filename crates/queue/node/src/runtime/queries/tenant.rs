@@ -1,0 +1,164 @@
+//! Tenant-scoped queries. Items of other tenants are treated as nonexistent, even within a shared
+//! message.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leader::ShardRows;
+use message::Ulid;
+use proto::v1;
+use queue::view::LIST_SCAN_ROWS_MAX;
+use queue::{Item, ItemId, ItemState};
+use replica::wire::log::{item_ref, message_id};
+
+use super::LeaderView;
+use crate::event::ShardRequest;
+
+/// An item number that no message has.
+const NO_ITEM: u32 = u32::MAX;
+
+/// Answers a query. An `Act` request is restricted to the tenant's items and returned for the
+/// leader to propose.
+pub fn answer(
+    tenant: &str,
+    question: ShardRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> Option<ShardRequest> {
+    match question {
+        ShardRequest::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, live))),
+        ShardRequest::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
+        ShardRequest::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
+        ShardRequest::Act(mut request, to) => {
+            request.items.truncate(leader::ACT_ITEMS_MAX);
+            for named in &mut request.items {
+                let own = item_ref(Some(named.clone())).is_ok_and(|id| {
+                    let item = rows.items().get(&id);
+                    item.is_some_and(|item| owns(tenant, id, &item, rows))
+                });
+                // Keep the item in the request so that it is counted as missing.
+                if !own {
+                    named.number = NO_ITEM;
+                }
+            }
+            return Some(ShardRequest::Act(request, to));
+        }
+        ShardRequest::Locate(..) | ShardRequest::TenantScoped(..) => {}
+    }
+    None
+}
+
+fn owns(tenant: &str, id: ItemId, item: &Item, rows: &mut impl ShardRows) -> bool {
+    let message = rows.messages().get(&id.message);
+    message.is_some_and(|message| **item.tenant(&message) == *tenant)
+}
+
+/// Counts one page of the tenant's queue items by destination and state. Scans the items because
+/// the shard's counters are not kept per tenant. The client sums the pages.
+fn summary(
+    tenant: &str,
+    request: &v1::SummaryRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::SummaryResponse {
+    let from = request
+        .from
+        .parse::<Ulid>()
+        .ok()
+        .map(|message| ItemId { message, number: 0 });
+    let page = rows.items().range(from.as_ref(), LIST_SCAN_ROWS_MAX + 1);
+    // Leave a message that spans the page boundary to the next page, so that it is counted once.
+    let next = page.get(LIST_SCAN_ROWS_MAX).map(|(id, _)| id.message);
+    let mut messages = BTreeSet::new();
+    let mut by_name: BTreeMap<String, v1::DestinationSummary> = BTreeMap::new();
+    for (id, item) in page {
+        if Some(id.message) == next || !owns(tenant, id, &item, rows) {
+            continue;
+        }
+        messages.insert(id.message);
+        let counts = by_name.entry(item.destination.to_string());
+        match item.state {
+            ItemState::Waiting { .. } => counts.or_default().waiting += 1,
+            ItemState::Leased { .. } if live.limit(id, &item).is_some() => {
+                counts.or_default().waiting += 1
+            }
+            ItemState::Leased { .. } => counts.or_default().leased += 1,
+            ItemState::Held { .. } => counts.or_default().held += 1,
+            ItemState::Settled => {}
+        }
+    }
+    v1::SummaryResponse {
+        not_leader: None,
+        messages: messages.len() as u64,
+        waiting: by_name.values().map(|counts| counts.waiting).sum(),
+        leased: by_name.values().map(|counts| counts.leased).sum(),
+        held: by_name.values().map(|counts| counts.held).sum(),
+        destinations: by_name
+            .into_iter()
+            .map(|(destination, counts)| v1::DestinationSummary {
+                destination,
+                ..counts
+            })
+            .collect(),
+        cluster_time_ms: live.time.0,
+        next: next.map(|next| next.to_string()).unwrap_or_default(),
+        partial: true,
+    }
+}
+
+fn list(
+    tenant: &str,
+    mut request: v1::ListRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ListResponse {
+    let filter = request.filter.get_or_insert_default();
+    if !filter.tenant.is_empty() && !filter.tenant.eq_ignore_ascii_case(tenant) {
+        return v1::ListResponse::default();
+    }
+    filter.tenant = tenant.to_owned();
+    let mut found = super::list(&request, rows, live);
+    retain_tenant_items(tenant, &mut found.items);
+    found
+}
+
+/// Returns the details of a queued message, restricted to the tenant's items. Finished messages are
+/// not found, because their stored record has no tenant. They are available only from the history.
+fn show(
+    tenant: &str,
+    request: &v1::ShowRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ShowResponse {
+    let mut found = super::show(request, rows, live);
+    retain_tenant_items(tenant, &mut found.items);
+    if found.items.is_empty() {
+        return v1::ShowResponse::default();
+    }
+    let number = |item: &Option<v1::ItemRef>| item.as_ref().map(|item| item.number);
+    let own: BTreeSet<_> = found.items.iter().map(|one| number(&one.item)).collect();
+    found
+        .recipients
+        .retain(|one| own.contains(&number(&one.item)));
+    // The account, tag and metadata belong to the message's first tenant, so hide them from other
+    // tenants.
+    let message = message_id(&request.message)
+        .ok()
+        .and_then(|id| rows.messages().get(&id));
+    if message.is_none_or(|message| *message.tenant != *tenant)
+        && let Some(origin) = &mut found.origin
+    {
+        origin.principal.clear();
+        origin.tag.clear();
+        origin.meta.clear();
+    }
+    found
+}
+
+fn retain_tenant_items(tenant: &str, items: &mut Vec<v1::ItemSummary>) {
+    items.retain(|item| item.tenant == tenant);
+    // Destination pauses are shared between tenants. Replace the reason, which may quote a reply to
+    // another tenant's mail.
+    for item in items.iter_mut().filter(|item| !item.paused.is_empty()) {
+        item.paused = "recent attempts at this destination failed".into();
+    }
+}

@@ -1,0 +1,408 @@
+//! Writes the config rollout status of domains, DKIM keys, accounts, pools and the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt, stream};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use kube::api::{Api, ListParams};
+use resource::seal::SEALING_KEY_BYTES;
+use resource::{
+    Audience, DeliveryPool, DkimKey, Document, EdgePool, RelayCluster, RelayDomain, Requirement,
+    SubmissionAccount,
+};
+use rpc::client::ConfigView;
+
+use super::POLL_INTERVALS;
+use super::ca_bundles::{self, CaBundles};
+use super::compile::CompiledConfig;
+use super::logins::{self, Credentials, NamedLogin, SecretName};
+use super::progress::{ReadyNodes, RolloutProgress};
+use super::push::PushOutcome;
+use super::quota::OverQuota;
+use super::sinks;
+use super::status::{self, DocumentRollout, SecretsStatus};
+use crate::conditions::Reason;
+use crate::context::Context;
+use crate::error::Error;
+use crate::names::{self, Component};
+use crate::namespace_and_name;
+use crate::pool::build;
+use crate::pool::list_in_cluster;
+use crate::pool::rejection::ApiRejection;
+use crate::queue_pool::is_ready;
+use crate::queue_pool::leftover::extra_pool_name;
+
+/// Maximum concurrent status writes. The API server gives each client a fair share and queues the
+/// rest.
+const MAX_CONCURRENT_WRITES: usize = 16;
+
+/// Returns the status message for a missing sealing key.
+fn missing_sealing_key_message(cluster: &str) -> String {
+    format!(
+        "there is no Secret {} with a key of {SEALING_KEY_BYTES} octets, so signing keys and passwords stay at the nodes as they are, and \
+         new ones do not reach them; a Secret that is not there is made within seconds: delete one that holds no such key",
+        names::seal_secret(cluster)
+    )
+}
+
+/// Returns the ready pods of a role that use this queue, with the pool of each.
+async fn ready_pods(
+    context: &Context,
+    cluster: &RelayCluster,
+    component: Component,
+    queue: &str,
+) -> Result<PoolByPod, Error> {
+    let (namespace, name) = namespace_and_name(cluster)?;
+    let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
+    let selected = format!(
+        "{}={name},app.kubernetes.io/component={}",
+        names::CLUSTER,
+        component.as_str()
+    );
+    let pods = pods
+        .list(&ListParams::default().labels(&selected))
+        .await?
+        .items;
+    // Skip pods that connect to a different queue, because they get their config from there.
+    let address = names::queue_service(queue, namespace);
+    let uses_queue =
+        |pod: &Pod| pod.spec.as_ref().and_then(build::queue_address) == Some(&*address);
+    let ready = pods.iter().filter(|pod| {
+        is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && uses_queue(pod)
+    });
+    let pool = |pod: &Pod| pod.labels().get(names::POOL).cloned().unwrap_or_default();
+    Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
+}
+
+/// Runs status writes concurrently and returns whether to reconcile again soon.
+///
+/// A failed write does not stop the others. They belong to other tenants, whose DKIM keys do not
+/// sign until their status is written.
+async fn write_concurrently(writes: Vec<impl Future<Output = Result<bool, Error>>>) -> bool {
+    let results = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES);
+    let outcomes: Vec<Result<bool, Error>> = results.collect().await;
+    let errors: Vec<&Error> = outcomes
+        .iter()
+        .filter_map(|one| one.as_ref().err())
+        .collect();
+    if let Some(error) = errors.first() {
+        tracing::warn!(%error, failed = errors.len(), "cannot write the status of some resources");
+    }
+    outcomes.iter().any(|outcome| match outcome {
+        Ok(nodes_pending) => *nodes_pending,
+        Err(error) => ApiRejection::from_error(error).is_none(),
+    })
+}
+
+/// The keys of documents that differ from those `written` before, but have the same generation.
+///
+/// A new password changes a document but not the generation of its resource, so the resource's
+/// status alone cannot show that the change is pending.
+fn changed_within_generation(
+    written: Option<&[Document]>,
+    wanted: &[Document],
+) -> BTreeSet<String> {
+    let written = written.into_iter().flatten();
+    let bodies: BTreeMap<_, _> = written
+        .map(|one| ((&one.key, one.generation), &one.body))
+        .collect();
+    wanted
+        .iter()
+        .filter(|one| {
+            bodies
+                .get(&(&one.key, one.generation))
+                .is_some_and(|body| **body != one.body)
+        })
+        .map(|one| one.key.to_string())
+        .collect()
+}
+
+/// Maps the name of each ready pod to its pool.
+type PoolByPod = BTreeMap<String, String>;
+
+/// Writes the status of all resources of a cluster.
+pub struct StatusWriter<'a> {
+    /// The shared controller context.
+    pub context: &'a Context,
+    /// The cluster.
+    pub cluster: &'a RelayCluster,
+    /// The cluster's domains.
+    pub domains: &'a [&'a RelayDomain],
+    /// The domains' DKIM keys.
+    pub keys: &'a [&'a DkimKey],
+    /// The cluster's accounts.
+    pub accounts: &'a [&'a SubmissionAccount],
+    /// Smart host credentials.
+    pub credentials: &'a Credentials,
+    /// CA bundles for verifying next hops.
+    pub ca_bundles: &'a CaBundles,
+    /// The outcome for each EventSink.
+    pub sinks: &'a [sinks::SinkOutcome],
+    /// The compiled config and the outcome for each resource.
+    pub compiled: &'a CompiledConfig,
+    /// Namespaces over their config quota, whose changes are not written to the queue.
+    pub over_quota: &'a OverQuota,
+    /// The name of the QueuePool that the config is written to.
+    pub queue_pool_name: &'a str,
+}
+
+impl StatusWriter<'_> {
+    /// Writes all statuses after a successful push. Returns whether any nodes are pending.
+    pub async fn write_pushed(
+        &self,
+        pushed: &PushOutcome,
+        cluster_id: Option<&str>,
+    ) -> Result<bool, Error> {
+        let ready =
+            |component| ready_pods(self.context, self.cluster, component, self.queue_pool_name);
+        let edge = ready(Component::Edge).await?;
+        let delivery = ready(Component::Delivery).await?;
+        let names = |pods: &PoolByPod| pods.keys().cloned().collect();
+        let nodes = ReadyNodes::new(names(&edge), names(&delivery), pushed.nodes.clone());
+        let rollout_of = |key: &str, audience: Audience| -> status::RolloutResult {
+            let outdated = pushed.outdated.get(key).map(ToString::to_string);
+            if let Some(text) = self.over_quota.refusal(key).or(outdated) {
+                return Ok(DocumentRollout::not_written(RolloutProgress::Rejected(
+                    text,
+                )));
+            }
+            let revision = pushed.stored.revision_of(key);
+            let revision = revision.ok_or(status::RolloutUnknown::NotInQueue)?;
+            let progress = nodes.progress(key, revision, audience);
+            Ok(DocumentRollout { revision, progress })
+        };
+        let mut nodes_pending = self.domains(|key| rollout_of(key, Audience::All)).await;
+        nodes_pending |= self
+            .accounts(|key| {
+                // No node has an account whose Secret has never been read.
+                rollout_of(key, Audience::Edge).ok().map(Ok)
+            })
+            .await;
+        nodes_pending |= self.sinks(|key| rollout_of(key, Audience::Delivery)).await;
+        let of_keys = self.keys.iter().zip(&self.compiled.keys);
+        let of_keys = of_keys.map(|(key, document)| {
+            let rollout_of = document
+                .as_ref()
+                .map(|document| rollout_of(document, Audience::Delivery));
+            async move { status::write_key_status(self.context, key, rollout_of.as_ref()).await }
+        });
+        nodes_pending |= write_concurrently(of_keys.collect()).await;
+        let (namespace, name) = namespace_and_name(self.cluster)?;
+        let key = format!("RelayCluster/{namespace}/{name}");
+        // Skip pools while a domain is rolling out. That takes milliseconds and does not change
+        // their status.
+        if let Some(revision) = pushed.stored.revision_of(&key)
+            && (!nodes_pending || pushed.stored.changed_at.elapsed() > POLL_INTERVALS[0].0)
+        {
+            let at = |pods: &PoolByPod, pool: &str| {
+                let beside = extra_pool_name(pool, self.queue_pool_name);
+                let of_pool = pods.iter();
+                let of_pool = of_pool.filter(|(_, its)| **its == *pool || **its == beside);
+                nodes.progress_among(of_pool.map(|(pod, _)| pod), &key, revision)
+            };
+            let view = ConfigView {
+                nodes: pushed.nodes.clone(),
+                ..ConfigView::default()
+            };
+            nodes_pending |= self
+                .write_pool_statuses(&view, |pool| at(&edge, pool), |pool| at(&delivery, pool))
+                .await?;
+        }
+        let own = rollout_of(&key, Audience::All);
+        let progress = own.map_or_else(
+            |error| RolloutProgress::Waits(error.to_string()),
+            |rollout_of| rollout_of.progress,
+        );
+        nodes_pending |= matches!(progress, RolloutProgress::Waits(_)) && nodes.total() > 0;
+        let synced = if self.compiled.lacks_sealing_key {
+            Err((Reason::KeyUnreadable, missing_sealing_key_message(name)))
+        } else if let Some(node) = pushed.outdated.get(&key) {
+            nodes_pending = true;
+            Err((Reason::Rejected, node.to_string()))
+        } else {
+            let with = nodes.count_at_revision(pushed.revision);
+            Ok((pushed.revision, progress, with, nodes.total()))
+        };
+        status::write_cluster_status(self.context, self.cluster, cluster_id, synced).await?;
+        Ok(nodes_pending || self.compiled.lacks_sealing_key)
+    }
+
+    /// Writes whether each pool's nodes have the cluster's document. Returns whether any nodes are
+    /// pending.
+    async fn write_pool_statuses(
+        &self,
+        view: &ConfigView,
+        edge: impl Fn(&str) -> RolloutProgress,
+        delivery: impl Fn(&str) -> RolloutProgress,
+    ) -> Result<bool, Error> {
+        let (namespace, cluster) = namespace_and_name(self.cluster)?;
+        let edges = list_in_cluster(self.context, namespace, |pool: &EdgePool| {
+            pool.spec.cluster_ref.name == cluster
+        });
+        let mut nodes_pending = false;
+        for pool in edges.await?.iter().filter(|pool| pool.spec.replicas > 0) {
+            let before = pool.status.clone().unwrap_or_default().conditions;
+            let progress = edge(&pool.name_any());
+            nodes_pending |=
+                status::write_pool_status(self.context, pool, &before, progress, &None).await?;
+        }
+        let deliveries = list_in_cluster(self.context, namespace, |pool: &DeliveryPool| {
+            pool.spec.cluster_ref.name == cluster
+        });
+        for pool in deliveries
+            .await?
+            .iter()
+            .filter(|pool| pool.spec.replicas > 0)
+        {
+            let before = pool.status.clone().unwrap_or_default().conditions;
+            let needs = Requirement::for_pool(&pool.spec);
+            let progress = match needs.map(|one| view.check_setting(&one.field, one.feature_level))
+            {
+                Some(Err(node)) => RolloutProgress::Rejected(node.to_string()),
+                _ => delivery(&pool.name_any()),
+            };
+            let secrets = self.secrets_status(
+                logins::pool_logins(pool),
+                &ca_bundles::pool_ca_secrets(pool),
+            );
+            nodes_pending |=
+                status::write_pool_status(self.context, pool, &before, progress, &secrets).await?;
+        }
+        Ok(nodes_pending)
+    }
+
+    /// Writes each domain's rejection or rollout progress. Returns whether any nodes are pending.
+    async fn domains(&self, rollout_of: impl Fn(&str) -> status::RolloutResult) -> bool {
+        let domains = self.domains.iter().zip(&self.compiled.domain_outcomes);
+        let domains = domains.map(|(domain, verdict)| {
+            let verdict = verdict.as_ref().map(|key| rollout_of(key));
+            async move {
+                let verdict = verdict.as_ref().map_err(|refusal| *refusal);
+                let secrets = self.secrets_status(
+                    logins::domain_logins(domain),
+                    &ca_bundles::domain_ca_secrets(domain),
+                );
+                status::write_domain_status(self.context, domain, verdict, &secrets).await
+            }
+        });
+        write_concurrently(domains.collect()).await
+    }
+
+    /// Writes each EventSink's status. Returns whether any nodes are pending.
+    async fn sinks(&self, rollout_of: impl Fn(&str) -> status::RolloutResult) -> bool {
+        let mut writes = Vec::new();
+        for verdict in self.sinks {
+            writes.push(sinks::write_status(self.context, verdict, &rollout_of));
+        }
+        write_concurrently(writes).await
+    }
+
+    /// Writes each account's status. Returns whether any nodes are pending.
+    async fn accounts(&self, rollout_of: impl Fn(&str) -> Option<status::RolloutResult>) -> bool {
+        let accounts = self.accounts.iter().zip(&self.compiled.accounts);
+        let accounts = accounts.map(|(account, verdict)| {
+            let rollout_of = verdict.document.as_deref().and_then(&rollout_of);
+            async move {
+                status::write_account_status(self.context, account, verdict, rollout_of.as_ref())
+                    .await
+            }
+        });
+        write_concurrently(accounts.collect()).await
+    }
+
+    /// Collects the errors of these login and CA Secrets. Returns `None` if no Secret is
+    /// referenced.
+    fn secrets_status<'b>(
+        &self,
+        named: impl Iterator<Item = NamedLogin<'b>>,
+        bundles: &[SecretName],
+    ) -> SecretsStatus {
+        let mut named = named.peekable();
+        if named.peek().is_none() && bundles.is_empty() {
+            return None;
+        }
+        let fault = |(namespace, auth): NamedLogin<'_>| {
+            let name = (namespace.to_owned(), auth.secret().to_owned());
+            // A pool may have added the reference after the Secrets were read.
+            let found = self.credentials.get(&name)?;
+            found.error_message().map(str::to_owned)
+        };
+        let mut faults: BTreeSet<String> = named.filter_map(fault).collect();
+        let bundles = bundles.iter().filter_map(|name| self.ca_bundles.get(name));
+        faults.extend(bundles.filter_map(|found| found.error_message().map(str::to_owned)));
+        let faults: Vec<String> = faults.into_iter().collect();
+        Some(if faults.is_empty() {
+            Ok(())
+        } else {
+            Err(faults.join("; "))
+        })
+    }
+
+    /// Writes the statuses after a push failed with the error `text`. `written` holds the documents
+    /// of the last successful push.
+    pub async fn write_push_failed(
+        &self,
+        text: &str,
+        cluster_id: Option<&str>,
+        written: Option<&[Document]>,
+    ) -> Result<(), Error> {
+        let changed = changed_within_generation(written, &self.compiled.documents);
+        let rollout_of = |key: &str| {
+            if changed.contains(key) {
+                Ok(DocumentRollout::not_written(RolloutProgress::Waits(
+                    text.to_owned(),
+                )))
+            } else {
+                Err(status::RolloutUnknown::PushFailed(text.to_owned()))
+            }
+        };
+        self.domains(rollout_of).await;
+        self.accounts(|key| Some(rollout_of(key))).await;
+        self.sinks(rollout_of).await;
+        let fault = Err((Reason::QueueUnreachable, text.to_owned()));
+        status::write_cluster_status(self.context, self.cluster, cluster_id, fault).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use kube::core::Status;
+
+    use super::*;
+    use crate::config::quota::tests::documents;
+
+    #[tokio::test]
+    async fn a_status_that_cannot_be_written_does_not_stop_the_others() {
+        for (code, retries_soon) in [(422, false), (500, true)] {
+            let written = &AtomicUsize::new(0);
+            let write = |n: usize| async move {
+                if n == 0 {
+                    let status = Status::failure("no", "").with_code(code);
+                    return Err(Error::Api(kube::Error::Api(status.boxed())));
+                }
+                written.fetch_add(1, Ordering::Relaxed);
+                Ok(false)
+            };
+            assert_eq!(
+                write_concurrently((0..100).map(write).collect()).await,
+                retries_soon
+            );
+            assert_eq!(written.load(Ordering::Relaxed), 99);
+        }
+    }
+
+    #[test]
+    fn changed_body_with_same_generation_is_pending() {
+        let written = documents("shop", 2, 1);
+        let mut wanted = written.clone();
+        wanted[1].body = "new password".into();
+        assert_eq!(
+            Vec::from_iter(changed_within_generation(Some(&written), &wanted)),
+            ["RelayDomain/shop/1"]
+        );
+        assert!(changed_within_generation(None, &wanted).is_empty());
+    }
+}

@@ -1,0 +1,431 @@
+//! Generates private keys and stores each in a Secret, then creates its DkimKey. Secrets outlive
+//! their RelayDomain, so a recreated domain finds its keys. A Secret without a DkimKey under its
+//! original RelayDomain is an orphan: either a user deleted the key, or the operator crashed
+//! between the two writes and the key was never shown.
+
+use k8s_openapi::api::core::v1::Secret;
+use keys::PrivateKey;
+use kube::ResourceExt;
+use kube::api::{Api, ListParams, PostParams};
+use resource::dkim::PublicKey;
+use resource::{DkimAlgorithm, DkimKey, KeySource, RelayDomain, Retention};
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::deletion::delete;
+use crate::error::Error;
+use crate::ssa;
+use crate::{lookup, names};
+
+/// The domain that DKIM keys are created for.
+pub struct KeyOwner<'a> {
+    /// The RelayDomain.
+    pub domain: &'a RelayDomain,
+    /// The RelayDomain's namespace.
+    pub namespace: &'a str,
+    /// The RelayDomain's name.
+    pub name: &'a str,
+    /// The cluster's deletion policy for keys.
+    pub deletion_policy: Retention,
+}
+
+/// Another domain's object has the name that a new key needs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameConflict {
+    /// A Secret of that name does not hold this key.
+    #[error(
+        "there is a Secret {name} that has no key of {domain} with the selector {selector}: \
+         choose another selectorPrefix, or delete that Secret"
+    )]
+    Secret {
+        /// The Secret's name.
+        name: String,
+        /// The new key's domain.
+        domain: String,
+        /// The new key's selector.
+        selector: String,
+    },
+    /// A DkimKey of that name belongs to another RelayDomain.
+    #[error(
+        "the DkimKey {name} is of the RelayDomain {owner}, and a key of {domain} with the \
+         selector {selector} would have the same name: choose another selector"
+    )]
+    DkimKey {
+        /// The DkimKey's name.
+        name: String,
+        /// The RelayDomain that owns the existing DkimKey.
+        owner: String,
+        /// The new key's RelayDomain.
+        domain: String,
+        /// The new key's selector.
+        selector: String,
+    },
+}
+
+/// Why a DKIM key's Secret is unusable. The message is worded to follow a mention of the Secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeySecretError {
+    /// The Secret does not exist.
+    #[error("it is not there")]
+    NotFound,
+    /// The Secret has no private key.
+    #[error("it has no `{}`", names::PRIVATE_KEY)]
+    MissingKey,
+    /// The private key cannot be parsed.
+    #[error("its `{entry}` {0}", entry = names::PRIVATE_KEY)]
+    InvalidKey(#[from] keys::KeyError),
+    /// The key has this algorithm instead of the DkimKey's.
+    #[error("it holds a key of {0:?}")]
+    WrongAlgorithm(DkimAlgorithm),
+    /// The key was replaced after it stopped signing.
+    #[error("it holds another key than the one that signed")]
+    Replaced,
+}
+
+/// Generates a private key.
+///
+/// # Errors
+/// Fails only if the random source is broken.
+pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, Error> {
+    resource::dkim::generate(algorithm).map_err(|error| Error::Internal(error.to_string()))
+}
+
+/// Generates a key with this selector, and creates its Secret and DkimKey. The inner error
+/// describes a name conflict.
+pub async fn create_key(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    algorithm: DkimAlgorithm,
+    selector: &str,
+) -> Result<Result<(), NameConflict>, Error> {
+    let name = object_name(key_owner, selector);
+    if let Err(conflict) = check_name_available(context, key_owner, &name, selector).await? {
+        return Ok(Err(conflict));
+    }
+    let made = tokio::task::spawn_blocking(move || generate(algorithm))
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))??;
+    let secret: Secret =
+        serde_json::from_value(secret_manifest(key_owner, &name, selector, &made.pem()))?;
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    match secrets.create(&PostParams::default(), &secret).await {
+        Ok(_) => {}
+        // The Secret already exists, and its key is the one to use.
+        Err(kube::Error::Api(status)) if status.code == 409 => {}
+        Err(error) => return Err(error.into()),
+    }
+    let object = dkim_key_manifest(key_owner, algorithm, selector, &name, KeySource::Generated);
+    let made = create_dkim_key_object(context, key_owner, &object).await?;
+    if made.is_ok() {
+        let text = format!("the key {selector} ({algorithm:?}) was made; publish its record");
+        context
+            .publish_info(key_owner.domain, "KeyMade", text)
+            .await;
+    }
+    Ok(made)
+}
+
+/// Creates the DkimKey for a user-provided key. The inner error describes a name conflict.
+pub async fn import(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    algorithm: DkimAlgorithm,
+    selector: &str,
+    secret: &str,
+) -> Result<Result<(), NameConflict>, Error> {
+    let object = dkim_key_manifest(key_owner, algorithm, selector, secret, KeySource::Imported);
+    create_dkim_key_object(context, key_owner, &object).await
+}
+
+/// Creates a DkimKey for each of the domain's key Secrets that lacks one, and returns whether there
+/// were any. If the Secret had a DkimKey under this same RelayDomain, a user deleted the key, so
+/// the Secret is deleted too.
+pub async fn adopt_orphaned_secrets(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    keys: &[DkimKey],
+) -> Result<bool, Error> {
+    // During deletion, the DkimKeys may be removed first while the Secrets must stay.
+    if key_owner.domain.metadata.deletion_timestamp.is_some() {
+        return Ok(false);
+    }
+    let objects: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let selected =
+        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, key_owner.name));
+    let mut found = false;
+    for secret in secrets.list(&selected).await?.items {
+        let name = secret.name_any();
+        if keys.iter().any(|key| key.spec.secret_name == name) {
+            continue;
+        }
+        let annotations = secret.annotations();
+        let domain = annotations.get(names::KEY_DOMAIN);
+        let (Some(selector), Ok(public)) =
+            (annotations.get(names::KEY_SELECTOR), public_key(&secret))
+        else {
+            continue;
+        };
+        if domain != Some(&key_owner.domain.spec.domain) {
+            continue;
+        }
+        let owner = key_owner.domain.uid();
+        if owner.is_some() && annotations.get(names::KEY_OWNER) == owner.as_ref() {
+            // Deleting a private key is irreversible and a list may be stale or incomplete, so
+            // fetch the DkimKey by name.
+            let there = lookup::get(&objects, &object_name(key_owner, selector)).await?;
+            if there.is_some_and(|key| key.spec.secret_name == name) {
+                continue;
+            }
+            delete(&secrets, &name).await?;
+            let text = format!("the DkimKey of {selector} was deleted, and its Secret with it");
+            context
+                .publish_info(key_owner.domain, "KeyDeleted", text)
+                .await;
+            continue;
+        }
+        let object = dkim_key_manifest(
+            key_owner,
+            public.algorithm,
+            selector,
+            &name,
+            KeySource::Generated,
+        );
+        if let Err(conflict) = create_dkim_key_object(context, key_owner, &object).await? {
+            tracing::warn!(
+                domain = key_owner.name,
+                secret = name,
+                reason = conflict.to_string(),
+                "a key that is left over is not taken over"
+            );
+            continue;
+        }
+        let owned = json!({"metadata": {"annotations": {names::KEY_OWNER: owner}}});
+        let merge = kube::api::PatchParams::default();
+        let patch = kube::api::Patch::Merge(&owned);
+        secrets.patch(&name, &merge, &patch).await?;
+        found = true;
+    }
+    Ok(found)
+}
+
+/// Returns the public key for a Secret's private key.
+///
+/// # Errors
+/// Fails if the Secret has no valid private key.
+pub fn public_key(secret: &Secret) -> Result<PublicKey, KeySecretError> {
+    Ok(PublicKey::from_private(&private_key(secret)?)?)
+}
+
+/// Returns a Secret's private key.
+///
+/// # Errors
+/// Fails if the Secret has no valid private key.
+pub fn private_key(secret: &Secret) -> Result<PrivateKey, KeySecretError> {
+    let data = secret.data.as_ref();
+    let bytes = data
+        .and_then(|data| data.get(names::PRIVATE_KEY))
+        .ok_or(KeySecretError::MissingKey)?;
+    Ok(keys::private_key(&bytes.0)?)
+}
+
+fn object_name(key_owner: &KeyOwner<'_>, selector: &str) -> String {
+    format!("{}-{selector}", key_owner.name)
+}
+
+fn labels(key_owner: &KeyOwner<'_>) -> Value {
+    json!({
+        names::CLUSTER: key_owner.domain.spec.cluster_ref.name,
+        names::RELAY_DOMAIN: key_owner.name,
+        "app.kubernetes.io/managed-by": names::MANAGED_BY,
+    })
+}
+
+fn secret_manifest(key_owner: &KeyOwner<'_>, name: &str, selector: &str, text: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": {
+            "name": name, "labels": labels(key_owner),
+            "annotations": {
+                names::KEY_DOMAIN: key_owner.domain.spec.domain, names::KEY_SELECTOR: selector,
+                names::KEY_OWNER: key_owner.domain.uid(),
+            },
+        },
+        "type": names::KEY_SECRET_TYPE,
+        "stringData": {names::PRIVATE_KEY: text},
+    })
+}
+
+fn dkim_key_manifest(
+    key_owner: &KeyOwner<'_>,
+    algorithm: DkimAlgorithm,
+    selector: &str,
+    secret: &str,
+    source: KeySource,
+) -> Value {
+    let rotation = key_owner.domain.annotations().get(names::ROTATE);
+    json!({
+        "metadata": {
+            "name": object_name(key_owner, selector), "labels": labels(key_owner),
+            "annotations": rotation.map(|value| json!({names::ROTATE: value})),
+            "ownerReferences": ssa::owner_references(key_owner.domain),
+        },
+        "spec": {
+            "domainRef": {"name": key_owner.name}, "domain": key_owner.domain.spec.domain,
+            "selector": selector, "algorithm": algorithm, "secretName": secret, "source": source,
+        },
+    })
+}
+
+/// Checks that no other domain uses this object name. Domain `a` with selector `b-c` has the same
+/// name as `a-b` with `c`. Runs before a key is generated, so that none is orphaned.
+async fn check_name_available(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    name: &str,
+    selector: &str,
+) -> Result<Result<(), NameConflict>, Error> {
+    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    if let Some(key) = keys.get_opt(name).await?
+        && let Err(conflict) = check_key_owner(&key, key_owner.name)
+    {
+        return Ok(Err(conflict));
+    }
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let there = secrets.get_opt(name).await?;
+    Ok(there.map_or(Ok(()), |secret| {
+        check_secret_owner(&secret, key_owner.domain, selector)
+    }))
+}
+
+/// Checks that a Secret holds the key for this domain and selector.
+fn check_secret_owner(
+    secret: &Secret,
+    domain: &RelayDomain,
+    selector: &str,
+) -> Result<(), NameConflict> {
+    let annotations = secret.annotations();
+    let of = (
+        annotations.get(names::KEY_DOMAIN),
+        annotations.get(names::KEY_SELECTOR),
+    );
+    if of == (Some(&domain.spec.domain), Some(&selector.to_owned())) {
+        Ok(())
+    } else {
+        Err(NameConflict::Secret {
+            name: secret.name_any(),
+            domain: domain.spec.domain.clone(),
+            selector: selector.into(),
+        })
+    }
+}
+
+/// Creates a DkimKey, unless another domain uses its name.
+async fn create_dkim_key_object(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    object: &Value,
+) -> Result<Result<(), NameConflict>, Error> {
+    let mut object = object.clone();
+    object["apiVersion"] = json!(resource::API_VERSION);
+    object["kind"] = json!("DkimKey");
+    let object: DkimKey = serde_json::from_value(object)?;
+    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    // Create once and never reapply, because `revoked` belongs to the user.
+    match keys.create(&PostParams::default(), &object).await {
+        Ok(_) => Ok(Ok(())),
+        Err(kube::Error::Api(status)) if status.code == 409 => {
+            let name = object.name_any();
+            let there = keys.get_opt(&name).await?;
+            Ok(there.map_or(Ok(()), |there| check_key_owner(&there, key_owner.name)))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Checks that a DkimKey belongs to this RelayDomain.
+fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), NameConflict> {
+    let (name, owner) = (key.name_any(), &key.spec.domain_ref.name);
+    if owner == domain {
+        return Ok(());
+    }
+    let selector = name.strip_prefix(&format!("{domain}-")).unwrap_or(&name);
+    Err(NameConflict::DkimKey {
+        selector: selector.into(),
+        owner: owner.clone(),
+        domain: domain.into(),
+        name,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_name_conflict_is_rejected_with_advice() {
+        let key: DkimKey = serde_json::from_value(json!({
+            "apiVersion": resource::API_VERSION, "kind": "DkimKey", "metadata": {"name": "a-b-c"},
+            "spec": {
+                "domainRef": {"name": "a-b"}, "domain": "b.example", "selector": "c", "algorithm": "Ed25519",
+                "secretName": "any", "source": "Imported",
+            },
+        }))
+        .expect("a key");
+        assert_eq!(check_key_owner(&key, "a-b"), Ok(()));
+        let text = check_key_owner(&key, "a")
+            .expect_err("it is of a-b")
+            .to_string();
+        assert!(
+            text.contains("selector b-c") && text.contains("choose another"),
+            "{text}"
+        );
+    }
+
+    /// A Secret left by another RelayDomain whose name and selector yield the same object name must
+    /// not be used.
+    #[test]
+    fn key_secret_of_another_domain_is_not_reused() {
+        let domain: RelayDomain = serde_json::from_value(json!({
+            "apiVersion": resource::API_VERSION, "kind": "RelayDomain", "metadata": {"name": "a"},
+            "spec": {"domain": "a.example", "outbound": {}},
+        }))
+        .expect("a domain");
+        let secret = |of: &str, selector: &str| Secret {
+            metadata: kube::api::ObjectMeta {
+                name: Some("a-b-c".into()),
+                annotations: Some(
+                    [(names::KEY_DOMAIN, of), (names::KEY_SELECTOR, selector)]
+                        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                        .into(),
+                ),
+                ..Default::default()
+            },
+            ..Default::default()
+        };
+        assert_eq!(
+            check_secret_owner(&secret("a.example", "b-c"), &domain, "b-c"),
+            Ok(())
+        );
+        for other in [
+            secret("b.example", "c"),
+            secret("a.example", "c"),
+            Secret::default(),
+        ] {
+            let text = check_secret_owner(&other, &domain, "b-c")
+                .expect_err("it is of another")
+                .to_string();
+            assert!(text.contains("choose another selectorPrefix"), "{text}");
+        }
+    }
+
+    #[test]
+    fn generated_keys_match_algorithm_and_are_unique() {
+        for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
+            let one = PublicKey::from_private(&generate(algorithm).expect("made")).expect("a key");
+            let two = PublicKey::from_private(&generate(algorithm).expect("made")).expect("a key");
+            assert_eq!((one.algorithm, two.algorithm), (algorithm, algorithm));
+            assert_ne!(one.bytes, two.bytes);
+        }
+    }
+}
