@@ -1,29 +1,40 @@
-//! The program `postroad-operator`: what people declare on Kubernetes becomes nodes, certificates and configuration.
+//! The `postroad-operator` program. It turns Kubernetes resources into nodes, certificates and
+//! configuration.
 //!
 //! ```text
-//! settings.rs     what the command line and the environment say
-//! lease.rs        one replica of several works
-//! controllers.rs  who watches what; wake.rs: other people's objects; context.rs is what they have at hand
-//! cluster.rs      RelayCluster: CA, sealing key, image
-//! pool/           pods, certificates and refusals of all pools
-//! node_pool/      EdgePool and DeliveryPool: Deployments that drain
-//! queue_pool/     QueuePool: pods and volumes of the operator's own, one change at a time
-//! image.rs        pull policy and architectures of the nodes' image
-//! kinds.rs        which kinds the API server knows
-//! index/          watched resources and versions of Secrets, shared by all controllers
-//! config/         RelayDomain and SubmissionAccount: which count, and how they reach the nodes
-//! domain.rs       RelayDomain: who agreed to it; account.rs: SubmissionAccounts and EventSinks without a cluster
-//! dkim_key/       signing keys of RelayDomains, from the making to the end
-//! network.rs       who reaches which pool
-//! internal_ca/    creates and rotates the CA of a RelayCluster
-//! pki.rs          certificates in Secrets
-//! names.rs        names, labels and annotations; template.rs: what people want of pods
-//! ssa.rs          how objects are written; conditions.rs: what is said of them; error.rs: when to try again
-//! gitops.rs       keeps Argo CD and Flux from pruning objects without an owner
-//! lookup.rs       reads objects whose names come from a spec
-//! relays.rs       the gateway for kubectl, and where it finds queues
-//! fail_point.rs   dies where a test wants it to
-//! http.rs         health and metrics; telemetry.rs and describe.rs say what
+//! settings.rs       settings from the command line and the environment
+//! lease.rs          leader election
+//! controllers.rs    sets up the controllers and their watches
+//! watch_mapping.rs  maps changes of related objects to reconciles
+//! context.rs        state shared by all controllers
+//! cluster.rs        RelayCluster: CA, sealing key, image
+//! hostname.rs       checks the relay's public hostname
+//! pool/             pods, certificates and spec rejections, shared by all pools
+//! node_pool/        EdgePool and DeliveryPool: Deployments that drain
+//! queue_pool/       QueuePool: operator-managed pods and volumes, one change at a time
+//! image.rs          pull policy and architectures of the node image
+//! kinds.rs          checks which CRDs the API server has
+//! index/            a shared cache of watched resources and Secret versions
+//! config/           validates RelayDomains and SubmissionAccounts, and distributes them to nodes
+//! domain.rs         RelayDomain: ownership verification
+//! account.rs        SubmissionAccounts and EventSinks whose cluster does not exist
+//! dkim_key/         the lifecycle of DKIM keys
+//! network.rs        NetworkPolicies for pools
+//! internal_ca/      creates and rotates the CA of a RelayCluster
+//! pki.rs            stores certificates in Secrets
+//! names.rs          names, labels and annotations
+//! template.rs       user-defined pod settings
+//! ssa.rs            server-side apply
+//! deletion.rs       deletes objects that may already be gone
+//! conditions.rs     status conditions
+//! error.rs          reconcile errors and retry backoff
+//! gitops.rs         keeps Argo CD and Flux from pruning objects without an owner
+//! lookup.rs         reads objects whose names come from a spec
+//! rbac.rs           the operator's RBAC permissions
+//! relays.rs         starts the gateway for kubectl and looks up queues for it
+//! fail_point.rs     fail points for tests
+//! http.rs           serves health checks and metrics
+//! telemetry.rs      logs and metrics; describe.rs has the metric descriptions
 //! ```
 
 use std::process::ExitCode;

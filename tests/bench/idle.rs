@@ -54,9 +54,10 @@ pub fn run(common: &Common, keep_running: &KeepRunning) -> Result<()> {
     wait(MEASURE_TIME, keep_running)?;
     let (after, elapsed) = (used(), begun.elapsed());
     for ((pid, after), before) in bench.pids.iter().zip(after).zip(before) {
-        let name = match queue_nodes.contains(pid) {
-            true => "queue node",
-            false => "edge or delivery node",
+        let name = if queue_nodes.contains(pid) {
+            "queue node"
+        } else {
+            "edge or delivery node"
         };
         let percent = 100.0 * after.saturating_sub(before).div_duration_f64(elapsed);
         println!("{name}: {percent:.2} % of a core");

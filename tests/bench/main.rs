@@ -1,21 +1,26 @@
-//! How fast Postroad is and what it costs, beside Postfix and beside its own log alone.
+//! Benchmarks Postroad's speed and resource use against Postfix and against its own log alone.
 //!
 //! ```text
-//! smtp.rs     smtp-source -> Postroad or Postfix -> smtp-sink; systems.rs starts them, load.rs sends and counts
-//! floor.rs    starts tests/floor, which does only what no relay can avoid
-//! compare.rs  CPU per message of two programs, in turns
-//! latency.rs  from the final dot to the 250, beside a bare fdatasync
-//! idle.rs     CPU of a cluster without mail
-//! failover.rs kill -9 on the leader of most shards, and how long each takes no mail
-//! history.rs  trace and report with ten million finished messages in the history
-//! console.rs  the console's pages with a large queue and history, and what polling costs mail
-//! parked.rs   memory, rate and restart with a million messages that wait
-//! spread.rs   six queue nodes beside three, each with a disk that takes only so much a second
-//! append.rs   a client -> gRPC -> three queue processes, beside bare.rs: raft and log alone in one process
-//! machine.rs  what the figures were measured on; report.rs prints them
+//! smtp.rs      smtp-source -> Postroad or Postfix -> smtp-sink
+//! systems.rs   starts the systems under test
+//! load.rs      sends and counts messages
+//! floor.rs     starts tests/floor, the minimal baseline relay
+//! compare.rs   CPU per message of two builds, in alternating runs
+//! latency.rs   latency from the final dot to the 250, compared with a plain fdatasync
+//! idle.rs      CPU use of an idle cluster
+//! failover.rs  downtime per shard after kill -9 of the node that leads the most shards
+//! history.rs   trace and report with ten million finished messages in the history
+//! console.rs   console pages with a large queue and history, and the effect of polling on mail
+//! parked.rs    memory, rate and restart with a million queued messages
+//! spread.rs    six queue nodes compared with three, each with a rate-limited disk
+//! append.rs    client -> gRPC -> three queue processes
+//! bare.rs      the baseline for append.rs: Raft and the log alone, in one process
+//! machine.rs   describes the benchmark machine
+//! report.rs    prints the results
 //! ```
 //!
-//! Figures of different runs are not compared: the machine and above all its disk are never the same twice.
+//! Do not compare results from different runs. The machine, and especially its disk, varies too
+//! much.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -383,7 +383,7 @@ mod tests {
         deletes: &[&str],
     ) -> ConfigUpdate {
         ConfigUpdate {
-            is_snapshot: is_snapshot,
+            is_snapshot,
             upserts,
             deletes: deletes.iter().map(|key| (*key).to_owned()).collect(),
             revision,

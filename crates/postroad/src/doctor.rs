@@ -23,14 +23,16 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         return message::run(path, &args).await;
     }
     let (subject, declared_servers) = subject::from_args(&args)?;
-    let servers = match args.resolver.is_empty() {
-        true => &declared_servers,
-        false => &args.resolver,
+    let servers = if args.resolver.is_empty() {
+        &declared_servers
+    } else {
+        &args.resolver
     };
     let doctor = Doctor {
-        resolver: match servers.is_empty() {
-            true => Resolver::system(),
-            false => Resolver::with_name_servers(servers).map_err(Failure::failed)?,
+        resolver: if servers.is_empty() {
+            Resolver::system()
+        } else {
+            Resolver::with_name_servers(servers).map_err(Failure::failed)?
         },
         tls: net::tls::TlsClients::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
         proxies: net::http::Proxies::from_env(),

@@ -1,16 +1,16 @@
-//! The data directory of `up`: made at the first start, and then always the same cluster.
+//! The data directory of `up`. The first start creates it, and later starts reuse the same cluster.
 //!
 //! ```text
 //! postroad-data/
-//!   up.json       cluster id, replicas with their ports on loopback
-//!   LOCK          held while an `up` runs
-//!   DEV           only in the directory of `dev`, whose mail `up` must never send
-//!   pki/          ca, edge, delivery, admin, queue-N
-//!   queue-N/      log and metadata of a replica
-//!   delivery/     journal
-//!   generated-config/  resources and login, where flags or variables replace -f
-//!   seal/         the key that seals DKIM keys and passwords on their way to the delivery node
-//!   tls/          the certificate for SMTP clients, where --tls names none
+//!   up.json            cluster id, replicas and their loopback ports
+//!   LOCK               held while `up` runs
+//!   DEV                marks a directory of `dev`, whose mail `up` must never send
+//!   pki/               ca, edge, delivery, admin, queue-N
+//!   queue-N/           a replica's log and metadata
+//!   delivery/          the journal
+//!   generated-config/  resources and login, if flags or variables replace -f
+//!   seal/              the key that encrypts DKIM keys and passwords sent to the delivery node
+//!   tls/               the SMTP server certificate, unless --tls names one
 //! ```
 
 mod certificates;

@@ -1,25 +1,33 @@
-//! The program `postroad`: any role, all of them in one process (`up`), and the administration commands.
+//! The `postroad` program. It runs one role, all roles in one process (`up`), or an administration
+//! command.
 //!
 //! ```text
-//! settings/      what the command line and POSTROAD_* say
-//! first_start.rs the data directory of `up`: cluster id, ports, certificates
-//! dev/           `up` with an inbox as the only next hop
-//! config_watch.rs    what is declared: in a directory, or in the queue as documents; queue_config.rs takes the retry times out of it
-//! secret_files.rs passwords beside the resources
-//! private.rs     what is written is for its owner alone
-//! role.rs        edge, queue, delivery: each a task that can be asked whether it is ready, and told to leave
-//! shutdown.rs    waits, and leaves in order
-//! telemetry.rs   logs, metrics, panics; health.rs serves them over HTTP
-//! threads.rs     how many threads run tasks
-//! exit_code.rs   what the program ends with; failure.rs when it does not end well
-//! input.rs       reads files and standard input up to a size limit
-//! out.rs         standard output, also where nobody reads it any more
-//! doctor.rs      checks what the DNS says of a domain and of the relay
-//! console/       the pages of the web console
-//! inbox_command.rs the server for `delivery.catch`; inbox_smtp.rs receives for it and for `dev`
-//! help.rs        the layout of `--help`
-//! manuals.rs     shell completions and man pages
-//! admin/         status, queue, history, why, pause, members, apply, get, config, send, account, check, pki; kubectl/ is the plugin
+//! settings/         settings from the command line and POSTROAD_* variables
+//! up.rs             runs all roles in one process
+//! first_start.rs    the data directory of `up`: cluster id, ports, certificates
+//! dev/              `up` with an inbox as the only next hop
+//! config_watch.rs   watches the config, in a directory or in the queue
+//! resource_dir.rs   loads and reloads a resource directory
+//! queue_config.rs   passes retry times and other settings to a queue node
+//! secret_files.rs   reads the Secrets stored next to the resources
+//! private.rs        restricts file permissions to the owner
+//! role.rs           edge, queue and delivery tasks, with readiness and shutdown handles
+//! shutdown.rs       runs the roles and shuts them down in order
+//! telemetry.rs      logging, metrics and the panic hook
+//! health.rs         serves readiness and metrics over HTTP
+//! threads.rs        Tokio runtime setup
+//! exit_code.rs      exit codes
+//! failure.rs        the top-level error
+//! input.rs          reads files and standard input up to a size limit
+//! out.rs            writes to standard output, tolerating a closed pipe
+//! doctor.rs         checks the DNS records of a domain and of the relay
+//! console/          the pages of the web console, served by console_command.rs
+//! inbox_command.rs  the server for `delivery.catch`
+//! inbox_smtp.rs     receives mail for that server and for `dev`
+//! help.rs           the layout of `--help`
+//! manuals.rs        shell completions and man pages
+//! admin/            status, queue, history, why, pause, members, apply, get, config, send,
+//!                   account, check, pki; kubectl/ is the plugin
 //! ```
 
 use std::borrow::Cow;
@@ -93,10 +101,7 @@ fn main() -> ExitCode {
             };
             // Nothing depends on a node's standard output, so ignore write errors for nodes.
             let outcome = outcome.and_then(|()| {
-                out::finish().or_else(|lost| match is_node {
-                    true => Ok(()),
-                    false => Err(lost),
-                })
+                out::finish().or_else(|lost| if is_node { Ok(()) } else { Err(lost) })
             });
             // After an orderly shutdown, the remaining tasks have nothing important to finish.
             runtime.shutdown_background();
@@ -122,9 +127,10 @@ fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
     let program_path = program_path.as_deref().map(std::path::Path::new);
     let name = program_path.and_then(|path| path.file_stem());
     let is_plugin = name.is_some_and(|name| name == kubectl::PROGRAM);
-    let command = match is_plugin {
-        true => Plugin::command,
-        false => Cli::command,
+    let command = if is_plugin {
+        Plugin::command
+    } else {
+        Cli::command
     };
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let arranged = || help::apply_help_layout(command().version(VERSION), is_plugin);

@@ -105,9 +105,10 @@ impl DirSnapshot {
         let files = read_files(path)?;
         let (mut declaring, mut empty) = (BTreeSet::new(), BTreeSet::from_iter(files.others));
         for (name, text) in &files.texts {
-            match resource::declares_nothing(text) {
-                true => empty.insert(name.clone()),
-                false => declaring.insert(name.clone()),
+            if resource::declares_nothing(text) {
+                empty.insert(name.clone())
+            } else {
+                declaring.insert(name.clone())
             };
         }
         let mut compiled = compile(path, files.texts)?;

@@ -70,9 +70,12 @@ impl Probe {
         ready: watch::Receiver<bool>,
         not_ready_reason: &'static str,
     ) -> Probe {
-        Probe::new(name, move || match *ready.borrow() {
-            true => Ok(()),
-            false => Err(not_ready_reason.into()),
+        Probe::new(name, move || {
+            if *ready.borrow() {
+                Ok(())
+            } else {
+                Err(not_ready_reason.into())
+            }
         })
     }
 

@@ -1,17 +1,19 @@
-//! Secrets beside the resources: passwords of accounts and of smart hosts, each Secret a directory with its keys as files.
+//! Reads the Secrets stored next to the resources, such as account and smart host passwords. Each
+//! Secret is a directory with one file per key.
 //!
 //! ```text
-//! secrets/NAME/username            optional
+//! secrets/NAME/username          optional
 //! secrets/NAME/password
-//! secrets/NAME/client-secret       for OAuth 2.0, in the place of a password or beside it
-//! secrets/NAME/refresh-token       for OAuth 2.0, with or without a client-secret
-//! secrets/NAME/tls.crt, tls.key    for smart hosts that know the relay by a certificate
-//! secrets/NAME/ca.crt              certificates that are trusted for a next hop
-//! secrets/NAME/previousPassword    goes on for an account while its password is changed
-//! secrets/NAME/current, next       signing secrets of an EventSink; ca.crt: its receiver's CA
+//! secrets/NAME/client-secret     OAuth 2.0, instead of or in addition to a password
+//! secrets/NAME/refresh-token     OAuth 2.0, with or without a client-secret
+//! secrets/NAME/tls.crt, tls.key  client certificate for a smart host
+//! secrets/NAME/ca.crt            trusted certificates for a next hop
+//! secrets/NAME/previousPassword  still accepted while an account's password is rotated
+//! secrets/NAME/current, next     an EventSink's signing secrets; ca.crt is its receiver's CA
 //! ```
 //!
-//! Of an account's passwords only verifiers are kept. A Secret that cannot be read any more keeps its last good content in use.
+//! For account passwords, only verifiers are kept. If a Secret becomes unreadable, its last good
+//! content stays in use.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;

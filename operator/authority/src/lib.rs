@@ -1,11 +1,12 @@
-//! The certificates that the operator makes, and the rotation of a relay's CA. Nothing here knows Kubernetes.
+//! Issues the operator's certificates and rotates a relay's CA. This crate is independent of
+//! Kubernetes.
 //!
 //! ```text
 //! ca.rs           one CA, generated or imported
-//! state.rs        the CAs of a relay and the phase of their rotation, as they are stored
-//! rotation.rs     decides the next step; pure
-//! loaded.rs       asks a node which bundle and leaf it has loaded
-//! self_signed.rs  a certificate for SMTP clients, for pools without another
+//! state.rs        the stored form of a relay's CAs and their rotation phase
+//! rotation.rs     decides the next rotation step (pure)
+//! loaded.rs       queries which CA bundle and leaf certificate a node has loaded
+//! self_signed.rs  the SMTP certificate for pools that have none configured
 //! ```
 
 mod ca;

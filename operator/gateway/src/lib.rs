@@ -1,11 +1,14 @@
-//! The operator's gateway: forwards the gRPC calls of `kubectl postroad` to a relay's queue nodes, if Kubernetes RBAC allows them.
+//! The operator's gateway. It forwards the gRPC calls of `kubectl postroad` to a relay's queue
+//! nodes if Kubernetes RBAC allows them.
 //!
 //! ```text
-//! methods.rs    which methods are forwarded, and the verb that each needs
-//! access.rs     who calls, and whether they may; review.rs asks the API server
-//! upstream.rs   certificates and connections for a relay's queue nodes
-//! forward.rs    one call from its headers to its last message; codec.rs leaves messages encoded
-//! cache.rs      results that expire
+//! methods.rs   the forwarded methods, and the RBAC verb that each requires
+//! access.rs    authenticates and authorizes callers
+//! review.rs    TokenReview and SubjectAccessReview requests
+//! upstream.rs  certificates and connections for a relay's queue nodes
+//! forward.rs   forwards one call, from its headers to its last message
+//! codec.rs     passes messages through without decoding them
+//! cache.rs     a cache with a TTL
 //! ```
 
 use std::net::Ipv4Addr;

@@ -1,17 +1,35 @@
-//! The life of signing keys. Pure: from all keys of a domain as they were seen comes where each is now. One transition a look:
-//! what depends on another key sees that key as it was, so an operator that dies between two writes goes on where it was.
+//! The lifecycle of DKIM keys, as a pure function from the observed state of a domain's keys to the
+//! next phase of each.
+//!
+//! Each evaluation makes at most one transition per key. A transition that depends on another key
+//! uses that key's observed state. An operator that crashes between two writes therefore resumes
+//! where it stopped.
 //!
 //! ```text
-//! Pending ──record seen──► Published ──held, acknowledged──► Active ──successor is──► Retiring ──days──► Retired ──30 d──► gone
-//!    ▲───────record gone───────┘                               │ ▲
-//!                                        record gone for an hour▼ │record back
-//!                                                            Failed                    Revoked: from anywhere, for ever
-//! ```
-//! A person's own key that was withdrawn and is named again goes from Retiring or Retired to Pending. A made key gets a successor
-//! instead.
+//! Pending
+//!   │ ▲
+//!   │ └────────────┐ record removed
+//!   ▼ record seen  │
+//! Published ───────┘
+//!   │ hold time elapsed, acknowledged
+//!   ▼
+//! Active ── record missing for an hour ──► Failed
+//!   │  ▲                                     │
+//!   │  └───────── record restored ───────────┘
+//!   ▼ successor is active
+//! Retiring ── days later ──► Retired ── 30 days ──► (deleted)
 //!
-//! The rules that it all serves: a key signs only when its record was seen everywhere and nobody remembers that it was not
-//! there; and the record of a key that signed stays until no mail with its signature is under way.
+//! any phase ──► Revoked (permanent)
+//! ```
+//!
+//! A user-provided key that was withdrawn and is referenced again goes from Retiring or Retired to
+//! Pending. A generated key gets a successor instead.
+//!
+//! **Invariant:** a key signs only after its record was seen on all name servers and cached
+//! negative answers have expired.
+//!
+//! **Invariant:** the record of a key that has signed stays until no mail with its signature is in
+//! transit.
 
 use std::time::Duration;
 

@@ -1,20 +1,25 @@
-//! Configuration: which RelayDomains count, and how they reach the nodes of a cluster.
+//! Decides which RelayDomains are accepted, and distributes them to a cluster's nodes.
 //!
-//! Compiling is level-based: every time all domains of a cluster are judged anew ([`resource::validate_sink`]), those that count and
-//! their signing keys are compiled to documents, what differs is written to the queue, and every domain is told its answer.
-//! What is refused reaches no node.
+//! Compilation is level-triggered. Each run validates all domains of a cluster
+//! (`compile::validate_domains`) and compiles the accepted ones and their signing keys to
+//! documents. It then writes the changed documents to the queue and updates each domain's status. A
+//! rejected resource never reaches a node.
 //!
 //! ```text
-//! secrets.rs   Secrets that resources name, read when they changed; logins.rs what nodes get of them
-//! ca_bundles.rs  certificates that are trusted for next hops
-//! issuer.rs    who issues the tokens of ServiceAccounts
-//! compile.rs   to documents; accounts.rs: those of accounts; pure
-//! sinks.rs     EventSinks, from the resource to its status
-//! seal.rs      private keys on their way
-//! push.rs      to the queue, what differs; quota.rs: how much one namespace may declare
-//! retire.rs    what stays of domains that are declared no more while mail waits
-//! progress.rs  which nodes have it; pure
-//! status_writer.rs      who is told; status.rs: what
+//! secrets.rs        reads referenced Secrets when they change
+//! logins.rs         extracts the credentials that nodes receive
+//! ca_bundles.rs     trusted certificates for next hops
+//! issuer.rs         discovers the issuer of ServiceAccount tokens
+//! compile.rs        compiles resources to documents (pure)
+//! accounts.rs       compiles accounts to documents (pure)
+//! sinks.rs          admission, documents and status of EventSinks
+//! seal.rs           encrypts private keys for transit
+//! push.rs           writes changed documents to the queue
+//! quota.rs          limits how much one namespace may declare
+//! retire.rs         handles deleted domains that still have queued mail
+//! progress.rs       computes which nodes have the config (pure)
+//! status_writer.rs  selects the resources whose status is written
+//! status.rs         the status of each kind of resource
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

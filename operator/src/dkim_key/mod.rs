@@ -1,13 +1,15 @@
-//! Signing keys of RelayDomains: made, shown, looked for in the DNS, used, followed by others, and taken out of use.
+//! DKIM keys of RelayDomains: generation, publication, DNS verification, activation, rotation and
+//! retirement.
 //!
-//! One look brings all keys of a domain one step on, because what becomes of one depends on the others.
+//! One reconcile advances all keys of a domain by one step, because each key's transition depends
+//! on the others.
 //!
 //! ```text
-//! provision.rs   private keys, their Secrets and DkimKeys
-//! verify.rs     whether a record is there, as the domain's servers say
-//! observe.rs    all keys of a domain as they are now
-//! publish.rs    the records as people are told of them
-//! status.rs     what is written: of each key, and of the domain
+//! provision.rs  creates private keys, their Secrets and DkimKeys
+//! verify.rs     checks a record at the domain's name servers
+//! observe.rs    collects the current state of a domain's keys
+//! publish.rs    builds the DNS records shown to users
+//! status.rs     writes the status of each key and of the domain
 //! ```
 
 use std::time::Duration;

@@ -1,17 +1,19 @@
-//! QueuePool: the operator's own pods and volume claims, one change at a time.
+//! The QueuePool controller. It manages pods and volume claims directly, one change at a time.
 //!
 //! ```text
-//! query.rs      asks the queue how it is
-//! observe.rs  claims, pods, and what the queue says of itself
-//! plan.rs     one step from what is declared and what was seen; pure; state.rs: these
-//! finalizer.rs  keeps a pool whose volumes with mail would go
-//! leftover.rs   keeps what that pool's mail needs
-//! expiry.rs     keeps that mail from expiring
-//! termination.rs    pods that ended for good, and why
-//! execute.rs      does that step
-//! rehearse.rs  asks whether a pod could be made anew before it is deleted
-//! build.rs    the objects; pure
-//! status.rs   what people are told; health.rs: whether it is ready, and its copies are spread
+//! query.rs        queries the queue's state
+//! observe.rs      collects claims, pods and the state that the queue reports
+//! state.rs        the desired state, the observed state and the next step
+//! plan.rs         computes the next step (pure)
+//! execute.rs      executes that step
+//! finalizer.rs    blocks the deletion of a pool if it would delete volumes that hold mail
+//! leftover.rs     keeps the objects needed to deliver that mail
+//! expiry.rs       keeps that mail from expiring
+//! termination.rs  tracks permanently terminated pods and the cause
+//! dry_run.rs      checks that a pod can be recreated before it is deleted
+//! build.rs        builds the Kubernetes objects (pure)
+//! status.rs       writes the pool's status
+//! health.rs       conditions for readiness and replica spread
 //! ```
 
 use std::collections::BTreeMap;

@@ -56,9 +56,12 @@ fn check_drain(name: &str, cascade: &str) {
         )?;
         let next_hop_up = Arc::new(AtomicBool::new(false));
         let is_next_hop_up = next_hop_up.clone();
-        let judge = move |_| match is_next_hop_up.load(Ordering::SeqCst) {
-            true => Verdict::Accept,
-            false => Verdict::Defer,
+        let judge = move |_| {
+            if is_next_hop_up.load(Ordering::SeqCst) {
+                Verdict::Accept
+            } else {
+                Verdict::Defer
+            }
         };
         let mut traffic = Traffic::start_with_verdicts(&relay, name, Box::new(judge))?;
         traffic.wait_for_acks(MESSAGES)?;

@@ -1,39 +1,53 @@
-//! What runs on the real Kubernetes of `tests/cluster/up`. `tests/cluster/run` brings it up, runs these and takes it away.
+//! Tests on the real Kubernetes cluster of `tests/cluster/up`. `tests/cluster/run` creates the
+//! cluster, runs the tests and deletes it.
 //!
 //! ```text
-//! smoke.rs      the image in a bare pod
-//! readme.rs     docs/install.md, word for word
-//! image.rs      registry, signature, SBOM, OLM bundle, Podman; terminal.rs: a shell with their tools
-//! backup.rs     a relay restored from its backup
-//! manual.rs     commands of the pages on Kubernetes
-//! charts.rs     both charts, both Helms
-//! monitoring/   alerts and dashboard in a real Prometheus
-//! scale.rs      pools grow and shrink under load
-//! maintenance.rs  placement, drains and maintenance windows; volumes.rs: Helm's --wait, a volume that cannot grow
-//! trouble.rs    evictions, a lost volume, a killed operator, an API server that is away
-//! startup.rs    pods that cannot start, a claim that is deleted under a running node
-//! ended.rs      queue pods that the kubelet ended for good
-//! upgrade.rs    another image, another public certificate
-//! release.rs    from the first release to this one, and back
-//! ipv6.rs       dual stack, and IPv6 alone
-//! authority.rs  the CA of the relay's own nodes; cert_manager.rs: certificates for clients
-//! tenants.rs    who may claim what; sinks.rs: whose events a webhook gets
-//! accounts.rs   who logs in, and as whom they send
-//! plugin.rs     kubectl postroad: roles and the bundle; console.rs: its web console
-//! proxy.rs      who may relay behind a TCP proxy
-//! domains.rs    many of them
-//! targets.rs    Services as their mail servers
-//! signed.rs     DKIM keys, from the making to the end; dkim.rs: a name server and a verifier of others
-//! imported.rs   the same with keys that somebody brings along
-//! uninstall.rs  what stays when the charts go
-//! drain.rs      mail that waits when they go
-//! relay.rs      one installation for all of these; traffic.rs: mail that passes meanwhile; smtp.rs: one question;
-//!               administrator.rs: a command of `postroad`; operator.rs: the operator's processes
-//! machines.rs   further Kubernetes nodes; failure.rs: what a failed test prints
+//! smoke.rs          the image in a bare pod
+//! readme.rs         docs/install.md, verbatim
+//! image.rs          registry, signature, SBOM, OLM bundle, Podman
+//! backup.rs         restoring a relay from a backup
+//! manual.rs         the manual's Kubernetes commands
+//! charts.rs         both charts, with Helm 3 and Helm 4
+//! monitoring/       alerts and the dashboard in a real Prometheus
+//! scale.rs          scaling pools under load
+//! maintenance.rs    placement, drains and maintenance windows
+//! volumes.rs        Helm's --wait, and a volume that cannot grow
+//! trouble.rs        evictions, a lost volume, a killed operator, an API server outage
+//! startup.rs        pods that cannot start, and a claim deleted while its node runs
+//! ended.rs          queue pods that the kubelet terminated permanently
+//! upgrade.rs        replacing the image and the public certificate
+//! release.rs        upgrade from the first release, and rollback
+//! ipv6.rs           dual-stack and IPv6-only clusters
+//! authority.rs      the internal CA
+//! cert_manager.rs   SMTP server certificates
+//! tenants.rs        tenant isolation
+//! sinks.rs          which tenants' events a webhook receives
+//! accounts.rs       logins and allowed senders
+//! plugin.rs         kubectl postroad: roles and the support bundle
+//! console.rs        the plugin's web console
+//! proxy.rs          relay permissions behind a TCP proxy
+//! domains.rs        large numbers of domains
+//! targets.rs        Services as delivery targets
+//! signed.rs         the DKIM key lifecycle
+//! imported.rs       DKIM with user-provided keys
+//! uninstall.rs      which objects survive an uninstall
+//! drain.rs          uninstalling while mail is queued
+//!
+//! Helpers:
+//! relay.rs          the installation that all tests share
+//! terminal.rs       a shell with the tools that the manual uses
+//! dkim.rs           a name server and a third-party DKIM verifier
+//! traffic.rs        background mail traffic
+//! smtp.rs           a minimal SMTP client
+//! administrator.rs  runs `postroad` commands
+//! operator.rs       inspects and signals the operator's processes
+//! machines.rs       adds Kubernetes nodes
+//! failure.rs        diagnostics for a failed test
 //! ```
 //!
-//! Each finds the relay as the charts make it, whatever the one before left, so their order does not matter.
-//! `tests/cluster/run` gives a new cluster to `release.rs`, to tests whose names begin with `ipv6_only`, and to the test after a failure.
+//! Each test starts with the relay as the charts install it, whatever the previous test left, so
+//! order does not matter. `tests/cluster/run` creates a fresh cluster for `release.rs`, for tests
+//! whose names begin with `ipv6_only`, and after a failure.
 
 #[path = "accounts.rs"]
 mod accounts;

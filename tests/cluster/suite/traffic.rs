@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use harness::kubernetes::{HOST, HOST_V6};
 use harness::process::client::Outcome;
-use harness::process::{Client, Load, Sink, Verdict, VerdictFn, judge};
+use harness::process::{Client, Load, Sink, Verdict, VerdictFn, check_delivery};
 use tokio::runtime::Runtime;
 
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};

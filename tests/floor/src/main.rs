@@ -1,10 +1,13 @@
-//! The least that a relay of Postroad's shape does for a message. `bench` measures it beside Postroad, to tell what the machine
-//! costs from what the program costs.
+//! A minimal baseline relay with Postroad's topology. `bench` compares the two, to separate the
+//! machine's cost from the program's.
 //!
-//! It reads a message by SMTP, fsyncs it before the 250, and sends it on by SMTP. As five processes it also carries the message
-//! over TCP to three copies, one batch at a time, and answers when the leader's and the first follower's are fsynced: its CPU is
-//! near the least, its rate and latency are not. It has no TLS, gRPC, Raft, checksums, envelopes, leases, retries or history,
-//! records no delivery, and cannot read its log again: it is no mail server.
+//! It receives a message over SMTP, fsyncs it before the 250, and forwards it over SMTP. When run
+//! as five processes, it also replicates the message over TCP to three copies, one batch at a time.
+//! It replies once the leader and the first follower have fsynced. Its CPU use is close to the
+//! minimum, but its throughput and latency are not optimal.
+//!
+//! It is not a mail server. It has no TLS, gRPC, Raft, checksums, envelopes, leases, retries or
+//! history. It does not record deliveries and cannot read its log back.
 //!
 //! ```text
 //! floor alone    LISTEN NEXT-HOP FILE

@@ -181,9 +181,10 @@ impl Queue {
             advertise_client: self.clients[&node].clone(),
             local: self.local.clone(),
             initial_cluster: first,
-            initial_state: match node <= self.options.replicas {
-                true => InitialState::New,
-                false => InitialState::Existing,
+            initial_state: if node <= self.options.replicas {
+                InitialState::New
+            } else {
+                InitialState::Existing
             },
             shards: self.options.shards,
             replication_factor: self.options.replicas as u32,

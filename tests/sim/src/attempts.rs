@@ -147,9 +147,10 @@ impl Simulation {
     fn next_step_at(&mut self, usual: u64) -> u64 {
         let slow = !self.faults_stopped && self.rng.chance(self.faults.slow_host);
         self.now
-            + match slow {
-                true => self.rng.within(50, SLOW_HOST_STEPS_MAX),
-                false => self.rng.below(usual),
+            + if slow {
+                self.rng.within(50, SLOW_HOST_STEPS_MAX)
+            } else {
+                self.rng.below(usual)
             }
     }
 
@@ -173,9 +174,10 @@ impl Simulation {
     ) -> Result<Option<AttemptPhase>, String> {
         let later = |number| result(number, Verdict::Deferred);
         if self.rng.one_in(LOST_CONNECTION_ONE_IN) {
-            let ended = match self.rng.one_in(4) {
-                true => TransactionEnd::Aborted,
-                false => TransactionEnd::Lost,
+            let ended = if self.rng.one_in(4) {
+                TransactionEnd::Aborted
+            } else {
+                TransactionEnd::Lost
             };
             let results = attempt.settle_request(later);
             return self.after_transaction(node_idx, item, attempt, ended, results);
@@ -240,9 +242,10 @@ impl Simulation {
         }
         let defers = !self.faults_stopped && self.rng.chance(self.faults.defer);
         // The next hop's recipient limit per transaction.
-        let at_once = match self.rng.one_in(3) {
-            true => 1 + self.rng.below(2) as usize,
-            false => usize::MAX,
+        let at_once = if self.rng.one_in(3) {
+            1 + self.rng.below(2) as usize
+        } else {
+            usize::MAX
         };
         let passed = self.rng.one_in(2);
         let mut replies = Vec::new();
@@ -277,9 +280,12 @@ impl Simulation {
             replies[at.unwrap_or_default()].clone()
         });
         let too_many: Vec<u32> = first.into_iter().skip(at_once).collect();
-        attempt.partition_results(&results.results, |result| match more {
-            true => too_many.contains(&result.recipient),
-            false => lease::transaction::is_retryable_on_next_host(result),
+        attempt.partition_results(&results.results, |result| {
+            if more {
+                too_many.contains(&result.recipient)
+            } else {
+                lease::transaction::is_retryable_on_next_host(result)
+            }
         });
         self.after_transaction(
             node_idx,

@@ -201,12 +201,13 @@ impl Model {
                 let row = self.rows.recipients().get(&recipient);
                 row.is_some_and(|row| !row.is_ended())
             };
-            return match applied || !holds && (over || !delivered.any(is_open)) {
-                true => Ok(()),
-                false => Err(format!(
+            return if applied || !holds && (over || !delivered.any(is_open)) {
+                Ok(())
+            } else {
+                Err(format!(
                     "{:?} is settled in vain by {:?}",
                     settle.item, settle
-                )),
+                ))
             };
         }
         if applied || self.rows.items().get(&settle.item).as_deref() != Some(&*row) {

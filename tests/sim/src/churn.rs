@@ -288,9 +288,10 @@ impl Simulation {
         let replica = &self.replicas[replica_idx];
         let own = replica_idx as u64 + 1;
         let nothing = BTreeSet::new();
-        let gone = match self.planted.reuse_peers {
-            true => &nothing,
-            false => &replica.former_replica_ids,
+        let gone = if self.planted.reuse_peers {
+            &nothing
+        } else {
+            &replica.former_replica_ids
         };
         let what = replica_change(own, &order, replica.hosted, gone);
         self.trace
@@ -396,9 +397,10 @@ impl Simulation {
     fn control_leader(&self, control: &v1::GroupOrder) -> u64 {
         let lives = |node: &u64| !self.replicas[*node as usize - 1].dead;
         let mut nodes = control.voters.iter().map(|peer| node_of(*peer));
-        match lives(&control.leader) {
-            true => control.leader,
-            false => nodes.find(lives).unwrap_or(0),
+        if lives(&control.leader) {
+            control.leader
+        } else {
+            nodes.find(lives).unwrap_or(0)
         }
     }
 

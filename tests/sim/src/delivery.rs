@@ -346,9 +346,10 @@ impl Simulation {
         let cut = self.cut_connections(node_idx)?;
         let count = self.replicas.len();
         let node = &mut self.delivery_nodes[node_idx];
-        let left = match power {
-            true => node.journal.storage().after_power_cut(&mut self.rng),
-            false => node.journal.storage().bytes().to_vec(),
+        let left = if power {
+            node.journal.storage().after_power_cut(&mut self.rng)
+        } else {
+            node.journal.storage().bytes().to_vec()
         };
         let (journal, replay) = Journal::read(MemoryFile::default(), left)
             .map_err(|error| format!("delivery node {node_idx} does not start: {error}"))?;

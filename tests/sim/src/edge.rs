@@ -88,9 +88,10 @@ impl Simulation {
             }
             let late = std::mem::take(&mut self.edges[edge_idx].delayed_replays);
             for (at, call, what) in late {
-                match at <= now {
-                    true => self.send_append(edge_idx, call, what, ""),
-                    false => self.edges[edge_idx].delayed_replays.push((at, call, what)),
+                if at <= now {
+                    self.send_append(edge_idx, call, what, "")
+                } else {
+                    self.edges[edge_idx].delayed_replays.push((at, call, what))
                 }
             }
         }
@@ -117,9 +118,10 @@ impl Simulation {
         let place = Placement { id, shard: SHARD };
         let split_parts = view.state_machine() >= SPLIT_MESSAGES_MIN_VERSION;
         let big = !self.faults_stopped && self.rng.chance(self.faults.upload);
-        let chunks = match big {
-            true => self.rng.within(1, CHUNKS_MAX) as usize,
-            false => 0,
+        let chunks = if big {
+            self.rng.within(1, CHUNKS_MAX) as usize
+        } else {
+            0
         };
         let abandoned = chunks > 0 && self.rng.one_in(2);
         let abandoned_at = abandoned.then(|| 1 + self.rng.below(chunks as u64) as usize);

@@ -27,9 +27,10 @@ impl Simulation {
         let held: Vec<ItemId> = held.map(|(item, _)| item).collect();
         let waiting = rows.due().range(None, 1).into_iter();
         let waiting: Vec<ItemId> = waiting.map(|(key, _)| key.item).collect();
-        let (action, items) = match !self.faults_stopped && self.rng.one_in(4) {
-            true => (v1::AdminAction::Hold, waiting),
-            false => (v1::AdminAction::Release, held),
+        let (action, items) = if !self.faults_stopped && self.rng.one_in(4) {
+            (v1::AdminAction::Hold, waiting)
+        } else {
+            (v1::AdminAction::Release, held)
         };
         if items.is_empty() {
             return;

@@ -145,15 +145,16 @@ impl Model {
                 let (session, token) = (LeaseSessionId(handout.session), LeaseToken(handout.token));
                 let item = handout.item.as_ref().and_then(item_id);
                 let item = item.ok_or_else(|| format!("a handout names no item: {handout:?}"))?;
-                match self
+                if self
                     .committed_facts
                     .granted
                     .contains(&(item, session, token))
                 {
-                    true => Ok(()),
-                    false => Err(format!(
+                    Ok(())
+                } else {
+                    Err(format!(
                         "{item:?} is handed out to {session:?} under {token:?}, and was not granted so"
-                    )),
+                    ))
                 }
             }
             _ => Ok(()),

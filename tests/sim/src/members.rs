@@ -38,9 +38,10 @@ impl Simulation {
         }
         for peer in members.voters.iter().filter(|peer| !before.contains(peer)) {
             let replica = &self.replicas[replica_index_of(*peer)];
-            let has = match replica.peer == *peer {
-                true => replica.disk.last_index(),
-                false => 0,
+            let has = if replica.peer == *peer {
+                replica.disk.last_index()
+            } else {
+                0
             };
             if has + PROMOTION_LAG_MAX < index {
                 return Err(format!(

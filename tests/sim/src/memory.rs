@@ -22,9 +22,10 @@ impl MemoryFile {
     /// Returns the synced bytes plus a random prefix of the rest.
     pub fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
         let unsynced = self.bytes.len() - self.synced;
-        let kept = match rng.one_in(2) {
-            true => 0,
-            false => rng.below(unsynced as u64 + 1) as usize,
+        let kept = if rng.one_in(2) {
+            0
+        } else {
+            rng.below(unsynced as u64 + 1) as usize
         };
         self.bytes[..self.synced + kept].to_vec()
     }

@@ -134,26 +134,30 @@ impl Draft {
 }
 
 fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
-    let return_path = match rng.one_in(NULL_PATH_ONE_IN) {
-        true => ReversePath::Null,
-        false => ReversePath::Mailbox(mailbox("sender@example.org".into())),
+    let return_path = if rng.one_in(NULL_PATH_ONE_IN) {
+        ReversePath::Null
+    } else {
+        ReversePath::Mailbox(mailbox("sender@example.org".into()))
     };
     let mut envelope = Envelope::new(return_path);
     // State machine versions that do not store message parts separately allow only one tenant per
     // message and no DSN parameters.
-    let domains = match split_parts && rng.one_in(HELD_ONE_IN) {
-        true => DOMAINS.len() as u64,
-        false => DOMAINS.len() as u64 - 1,
+    let domains = if split_parts && rng.one_in(HELD_ONE_IN) {
+        DOMAINS.len() as u64
+    } else {
+        DOMAINS.len() as u64 - 1
     };
     let only = rng.below(domains) as usize;
-    let count = match rng.one_in(2) {
-        true => 1,
-        false => rng.within(1, RECIPIENTS_MAX),
+    let count = if rng.one_in(2) {
+        1
+    } else {
+        rng.within(1, RECIPIENTS_MAX)
     };
     for number in 0..count {
-        let at = match split_parts {
-            true => rng.below(domains) as usize,
-            false => only,
+        let at = if split_parts {
+            rng.below(domains) as usize
+        } else {
+            only
         };
         let address = format!("user{number}@{}", DOMAINS[at].0);
         envelope.recipients.push(mailbox(address));

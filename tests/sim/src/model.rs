@@ -106,12 +106,13 @@ impl Model {
     /// committed entries.
     pub fn check_leader_completeness(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
         let chosen = self.committed_entries.last().map_or(0, |chosen| chosen.0);
-        match term < chosen || last >= self.committed() {
-            true => Ok(()),
-            false => Err(format!(
+        if term < chosen || last >= self.committed() {
+            Ok(())
+        } else {
+            Err(format!(
                 "peer {peer} leads in term {term} with entries to {last}, and {} are committed",
                 self.committed()
-            )),
+            ))
         }
     }
 
@@ -147,12 +148,13 @@ impl Model {
         effects: &[Effect],
     ) -> Result<(), String> {
         if index <= self.applied() {
-            return match self.effects[index as usize - 1] == effects {
-                true => Ok(()),
-                false => Err(format!(
+            return if self.effects[index as usize - 1] == effects {
+                Ok(())
+            } else {
+                Err(format!(
                     "entry {index} has effects {effects:?} on one replica and {:?} on another",
                     self.effects[index as usize - 1]
-                )),
+                ))
             };
         }
         if let Some(entry) = entry {
@@ -259,12 +261,13 @@ impl Model {
         let held = self.item(item).is_some_and(|row| {
             matches!(row.state, ItemState::Leased { session: s, token: t, .. } if s == session && t == token)
         });
-        match held || self.deliveries.was_revoked(item, session) {
-            true => Ok(()),
-            false => Err(format!(
+        if held || self.deliveries.was_revoked(item, session) {
+            Ok(())
+        } else {
+            Err(format!(
                 "{item:?} is sent under {session:?} with {token:?}, but the log says {:?}",
                 self.item(item).map(|row| row.state.clone())
-            )),
+            ))
         }
     }
 

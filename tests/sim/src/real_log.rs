@@ -176,9 +176,10 @@ impl RealLog {
             urgent: true,
         };
         let (_, left) = self.write(&[task])?;
-        match left.is_empty() {
-            true => Ok(()),
-            false => Err(DiskError::NoSpace),
+        if left.is_empty() {
+            Ok(())
+        } else {
+            Err(DiskError::NoSpace)
         }
     }
 
@@ -303,9 +304,10 @@ impl RealLog {
 
     /// Makes the next flush or the next write fail.
     pub fn inject_io_error(&mut self, rng: &mut Rng) {
-        match rng.one_in(2) {
-            true => self.disk.fail_next_sync(),
-            false => self.disk.fail_next_write(io::ErrorKind::Other),
+        if rng.one_in(2) {
+            self.disk.fail_next_sync()
+        } else {
+            self.disk.fail_next_write(io::ErrorKind::Other)
         }
     }
 

@@ -86,9 +86,10 @@ impl Recipients {
             return Err(format!("a handout names nothing: {handout:?}"));
         };
         let Some(sent) = self.sent.get(&item.message) else {
-            return match message.is_report {
-                true => Ok(()),
-                false => Err(format!("{item} is handed out, and no edge sent it")),
+            return if message.is_report {
+                Ok(())
+            } else {
+                Err(format!("{item} is handed out, and no edge sent it"))
             };
         };
         if handout.body != sent.body {

@@ -104,11 +104,12 @@ impl Records {
             .iter()
             .all(|key| self.watched.insert(key.clone()))
             && changes.removed.iter().all(|key| self.watched.remove(key));
-        match exact && self.watched.iter().eq(self.live.keys()) {
-            true => Ok(()),
-            false => Err(format!(
+        if exact && self.watched.iter().eq(self.live.keys()) {
+            Ok(())
+        } else {
+            Err(format!(
                 "the batch at {index} misleads watchers: {changes:?}"
-            )),
+            ))
         }
     }
 

@@ -21,7 +21,7 @@ macro_rules! listed {
         };
         [$(Bug {
             name: stringify!($name),
-            what: $what,
+            description: $what,
             search: $search,
             planted: Planted { $field: Some($kind::$name), ..Planted::default() },
         }),+]

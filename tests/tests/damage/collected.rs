@@ -14,7 +14,7 @@ use harness::process::damage::{
 };
 use harness::process::records::{HEADER_BYTES, Record, flip_bit, records};
 use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery};
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
@@ -165,9 +165,12 @@ fn corrupt_copies(data: &Path) -> BTreeSet<(u32, u64)> {
 async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
-    let verdict = move |id| match is_deferred(id) && !gate.load(Ordering::SeqCst) {
-        true => Verdict::Defer,
-        false => Verdict::Accept,
+    let verdict = move |id| {
+        if is_deferred(id) && !gate.load(Ordering::SeqCst) {
+            Verdict::Defer
+        } else {
+            Verdict::Accept
+        }
     };
     let sink = Sink::start_with_verdicts(Box::new(verdict), Duration::ZERO)
         .await

@@ -133,12 +133,11 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
                 path.display()
             );
         }
-        match what.starts_with("metadata") {
-            true => {
-                std::fs::remove_dir_all(data.join("meta")).unwrap();
-                copy_all(&kept, &data.join("meta")).unwrap();
-            }
-            false => flip_bit(&file, at).unwrap(),
+        if what.starts_with("metadata") {
+            std::fs::remove_dir_all(data.join("meta")).unwrap();
+            copy_all(&kept, &data.join("meta")).unwrap();
+        } else {
+            flip_bit(&file, at).unwrap()
         }
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
     }

@@ -143,9 +143,10 @@ impl Relay {
                 .context("it is told")
                 .map(str::to_owned)
         };
-        let sender = match sender.contains('@') {
-            true => sender.to_owned(),
-            false => format!("web@{sender}"),
+        let sender = if sender.contains('@') {
+            sender.to_owned()
+        } else {
+            format!("web@{sender}")
         };
         Ok(Account {
             username: text("username")?,

@@ -208,12 +208,11 @@ fn run_outage(on_failure: &str) -> Result<Counts> {
             copies.len(),
             relay.log()
         );
-        match has_spam_header(&copies[0], &client.load.message(*id))? {
-            true => counts.marked += 1,
-            false => {
-                ensure!(!ran, "message {id} has no mark, though rspamd ran");
-                counts.unmarked += 1;
-            }
+        if has_spam_header(&copies[0], &client.load.message(*id))? {
+            counts.marked += 1
+        } else {
+            ensure!(!ran, "message {id} has no mark, though rspamd ran");
+            counts.unmarked += 1;
         }
     }
     ensure!(

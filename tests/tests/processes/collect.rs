@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 use proto::v1::AdminAction;
 use proto::v1::{DiskStatus, ItemFilter};
 use rpc::client::QueueClient;
@@ -50,9 +50,12 @@ async fn deferred_mail_does_not_pin_log_segments() {
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
     let deferring_sink = Sink::start_with_verdicts(
-        Box::new(move |_| match gate.load(Ordering::SeqCst) {
-            true => Verdict::Accept,
-            false => Verdict::Defer,
+        Box::new(move |_| {
+            if gate.load(Ordering::SeqCst) {
+                Verdict::Accept
+            } else {
+                Verdict::Defer
+            }
         }),
         Duration::ZERO,
     );

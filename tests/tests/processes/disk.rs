@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use harness::child::run;
 use harness::process::disk::{SmallDisk, can_mount};
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 use rpc::client::QueueClient;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// Timeout for all messages to be accepted and the queue to drain.

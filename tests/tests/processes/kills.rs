@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::judge::KilledNode;
+use harness::process::check_delivery::KilledNode;
 use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 
 const DOMAINS: [&str; 7] = [
     "d0.test", "d1.test", "d2.test", "d3.test", "d4.test", "d5.test", "d6.test",

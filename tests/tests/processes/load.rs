@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 use proto::v1::ItemFilter;
 
 /// Timeout for all messages to be accepted and the queue to drain.

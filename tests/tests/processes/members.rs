@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 use proto::v1::{AddNodeRequest, MembersResponse};
 use rpc::QueueClient;
 

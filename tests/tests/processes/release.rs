@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use harness::child::run;
 use harness::process::node::program;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);

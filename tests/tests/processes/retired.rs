@@ -17,9 +17,12 @@ use crate::config::{
 async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     let back = Arc::new(AtomicBool::new(false));
     let is_back = back.clone();
-    let judge = move |_| match is_back.load(Ordering::SeqCst) {
-        true => Verdict::Accept,
-        false => Verdict::Defer,
+    let judge = move |_| {
+        if is_back.load(Ordering::SeqCst) {
+            Verdict::Accept
+        } else {
+            Verdict::Defer
+        }
     };
     let sink = Sink::start_with_verdicts(Box::new(judge), Default::default());
     let sink = sink.await.unwrap();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use harness::process::client::Outcome;
 use harness::process::records::{Record, flip_bit, records};
 use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
@@ -88,9 +88,12 @@ fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
 async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     let open = Arc::new(AtomicBool::new(false));
     let seen = open.clone();
-    let parked = move |id| match id < FIRST_DEFERRED_ID || seen.load(Ordering::SeqCst) {
-        true => Verdict::Accept,
-        false => Verdict::Defer,
+    let parked = move |id| {
+        if id < FIRST_DEFERRED_ID || seen.load(Ordering::SeqCst) {
+            Verdict::Accept
+        } else {
+            Verdict::Defer
+        }
     };
     let sink = Sink::start_with_verdicts(Box::new(parked), Duration::ZERO)
         .await
@@ -98,9 +101,12 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     // Keep some of the mail sent during the outage queued too, so that no log segment becomes
     // entirely dead.
     let seen = open.clone();
-    let later = move |_| match seen.load(Ordering::SeqCst) {
-        true => Verdict::Accept,
-        false => Verdict::Defer,
+    let later = move |_| {
+        if seen.load(Ordering::SeqCst) {
+            Verdict::Accept
+        } else {
+            Verdict::Defer
+        }
     };
     let slow = Sink::start_with_verdicts(Box::new(later), Duration::ZERO)
         .await

@@ -113,9 +113,10 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
     let repaired = Arc::new(AtomicBool::new(false));
     let (kept, takes_all) = (inbox.clone(), repaired.clone());
     listen(port, None, move |request| {
-        match request.body.contains("\"r2@") && !takes_all.load(Ordering::SeqCst) {
-            true => 422,
-            false => kept.accept(request),
+        if request.body.contains("\"r2@") && !takes_all.load(Ordering::SeqCst) {
+            422
+        } else {
+            kept.accept(request)
         }
     });
     relay.allow_loopback();

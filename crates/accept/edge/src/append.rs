@@ -1,17 +1,18 @@
-//! Streams a message to the queue; 250 only after the outcome.
+//! Streams a message to the queue. The edge replies 250 only after the append has committed.
 //!
 //! ```text
-//! begin ── push, push … ── finish
-//!            │               ├─ the whole is at most 1 MiB: one AppendMessage with the body in it
-//!            └─ a full chunk,│
-//!               2 min, or     └─ else: AppendMessage that names how many chunks went before it
-//!               memory short: AppendChunk
+//! begin ──► push, push, … ──► finish
+//!             │                 ├─ at most 1 MiB in total: one AppendMessage with the body
+//!             │                 └─ otherwise: an AppendMessage with the number of chunks sent
+//!             └─ chunk full, 2 min elapsed, or memory low: AppendChunk
 //! ```
 //!
-//! A message has a bounded number of chunks, so they may be as small as time and memory want only at first: see [`ChunkSizes`].
+//! The number of chunks per message is bounded, so only the first chunks may be as small as the
+//! timer or memory pressure requires. See [`ChunkSizes`].
 //!
-//! The trace header, and above it the results of checks, are put before the content. They go with the final dot, apart from the content,
-//! where the queue keeps heads apart (since version 4 of its state machine); before, they lead the first chunk.
+//! The check results and the trace header are prepended to the content, in that order. Since
+//! version 4 of its state machine, the queue stores them separately, and they are sent at the final
+//! dot. With older versions they start the first chunk.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -153,9 +154,10 @@ impl Appender {
             unix_millis: arrived_ms,
         };
         let (outgoing, leading) = OutgoingMessage::new(trace, self.supports_split_messages());
-        let header = match client.is_submitter {
-            true => HeaderRepair::submitted(&envelope, &client.server_name, arrived_ms),
-            false => HeaderRepair::Passthrough,
+        let header = if client.is_submitter {
+            HeaderRepair::submitted(&envelope, &client.server_name, arrived_ms)
+        } else {
+            HeaderRepair::Passthrough
         };
         let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT);
         buffer.extend_from_slice(&leading);
@@ -270,9 +272,10 @@ impl IncomingMessage {
             return Some(held.last_check() + self.appender.flush_delay);
         }
         let waiting = self.failed.is_none() && !self.buffer.is_empty();
-        let delay = match self.buffer.len() < self.chunk_sizes.min_size() {
-            true => self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR,
-            false => self.appender.flush_delay,
+        let delay = if self.buffer.len() < self.chunk_sizes.min_size() {
+            self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR
+        } else {
+            self.appender.flush_delay
         };
         waiting.then(|| self.chunk_started + delay)
     }
@@ -282,9 +285,10 @@ impl IncomingMessage {
         if self.flush_deadline().is_none_or(|due| due > now) {
             return;
         }
-        match self.buffered_content().is_some() {
-            true => self.defer_if_stalled(now),
-            false => self.send_chunk().await,
+        if self.buffered_content().is_some() {
+            self.defer_if_stalled(now)
+        } else {
+            self.send_chunk().await
         }
     }
 

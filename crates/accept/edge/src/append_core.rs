@@ -75,9 +75,10 @@ impl OutgoingMessage {
             .position(|w| w == marker.as_bytes())
             .map_or(0, |at| at + marker.len() - ID_PLACEHOLDER.len());
         let (trace_bytes, trace_ascii) = (trace.len(), trace.is_ascii());
-        let (head, leading) = match separate_head {
-            true => (Some(trace), Vec::new()),
-            false => (None, trace),
+        let (head, leading) = if separate_head {
+            (Some(trace), Vec::new())
+        } else {
+            (None, trace)
         };
         let outgoing = OutgoingMessage {
             head,
@@ -187,9 +188,10 @@ impl OutgoingMessage {
                 (self.chunked_bytes, digester.finish(), head)
             }
             None => {
-                let body = match head.is_empty() {
-                    true => content.clone(),
-                    false => [head, &content].concat().into(),
+                let body = if head.is_empty() {
+                    content.clone()
+                } else {
+                    [head, &content].concat().into()
                 };
                 (content.len() as u64, Digest::compute(&content), body)
             }

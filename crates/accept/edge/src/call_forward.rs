@@ -1,12 +1,12 @@
-//! Asks a domain's own mail servers which recipients they have, while the client waits at RCPT. Only targets that the domain declares are
-//! asked, never a host that somebody's DNS names.
+//! Checks recipients against a domain's own mail servers while the client waits at RCPT. Only the
+//! targets that the domain declares are queried, never a host taken from third-party DNS records.
 //!
-//! What is not answered in time is taken: a question never costs mail.
+//! If no reply arrives in time, the recipient is accepted, so a failed check never loses mail.
 //!
 //! ```text
-//! call_forward/answers.rs     what a reply means and how long it holds (pure)
-//! call_forward/connection.rs  the SMTP side
-//! call_forward/trust.rs       which CA bundles apply
+//! call_forward/answers.rs     classifies and caches replies (pure)
+//! call_forward/connection.rs  the SMTP connection
+//! call_forward/trust.rs       selects the CA bundles
 //! ```
 
 use std::collections::HashMap;

@@ -1,18 +1,23 @@
-//! The certificates of the SMTP side: read from a directory, chosen by the name that a client asks for, and read again when
-//! the files change. Sessions that stand keep theirs; a new handshake has the new one.
+//! SMTP server certificates. They are loaded from a directory, selected by SNI, and reloaded when
+//! the files change. A reload affects only new handshakes.
 //!
 //! ```text
-//! DIR/tls.crt, DIR/tls.key          the default, for clients that ask for no name or for one that nobody has
-//! DIR/NAME/tls.crt, DIR/NAME/tls.key    as Kubernetes mounts Secrets of type kubernetes.io/tls
+//! DIR/tls.crt, DIR/tls.key            the default, used if SNI is absent or matches nothing
+//! DIR/NAME/tls.crt, DIR/NAME/tls.key  the layout of a mounted kubernetes.io/tls Secret
 //! ```
-//! Without a pair in DIR itself the default is the one of `default`, else the first by name. Who names no directory gets a certificate that
-//! [`Certificates::self_signed`] makes.
+//!
+//! If DIR itself has no pair, the default is the one named `default`, or else the first by name. If
+//! no directory is configured, [`Certificates::self_signed`] generates a certificate.
 //!
 //! # Diagnostics
-//! A pair that cannot be used keeps the previous one of its name in use, and so does one that is not valid now, as long as the previous one
-//! is. The log says why, and `postroad_certificates_unusable` counts such names until their files are put right.
-//! `postroad_certificates_flawed` counts certificates in use that clients may refuse: expired, not valid yet, or without the one of
-//! their CA. Each gives a warning at the start and when it happens.
+//!
+//! If a pair is unusable, the previous pair of that name stays in use. The same applies if a pair
+//! is outside its validity period while the previous one is still valid. The reason is logged, and
+//! `postroad_certificates_unusable` counts these names until their files are fixed.
+//!
+//! `postroad_certificates_flawed` counts certificates in use that clients may reject: expired, not
+//! yet valid, or missing their issuer's certificate. Each logs a warning at startup and when the
+//! problem arises.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -106,12 +106,11 @@ impl PeerInfo {
             && catalog
                 .outbound_principal(self.client.ip(), sender)
                 .is_some();
-        match permitted {
-            true => {
-                let reason = "networks permit nobody until EdgePool.spec.clientAddress is stated";
-                Refusal::new(reply, reason)
-            }
-            false => refusal,
+        if permitted {
+            let reason = "networks permit nobody until EdgePool.spec.clientAddress is stated";
+            Refusal::new(reply, reason)
+        } else {
+            refusal
         }
     }
 }

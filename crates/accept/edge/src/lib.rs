@@ -1,21 +1,24 @@
-//! Accept: SMTP in, append to the queue, 250 only after the append committed.
+//! The edge node: accepts mail over SMTP and appends it to the queue.
 //!
-//! An edge node holds no state that outlives a connection. It promises one thing: a client that hears 250 hears it because
-//! a majority of queue replicas has the message on disk, unless a milter discarded it.
-//! What it cannot know it does not say: an append whose outcome is
-//! unknown ends the connection without a reply. Deliberately absent: mail knowledge (that is `smtp` and `mail`) and
-//! retries by leader (that is `rpc::client`).
+//! An edge node holds no state that outlives a connection. It replies 250 only when a majority of
+//! queue replicas has the message on disk, or when a milter discarded it. If the outcome of an
+//! append is unknown, it closes the connection without a reply.
+//!
+//! The protocol and mail formats are in `smtp` and `message`. Finding the leader and retrying are
+//! in `rpc::client`.
 //!
 //! ```text
-//! listen.rs ── a permit ── session.rs ── session/decide.rs ── asks ──► the crate policy: who may what
-//!                             ├─ asks ──► logins.rs: whose password it is
-//!                             ├─ asks ──► call_forward.rs ──► the domain's own mail servers: who exists
-//!                             ├─ asks ──► session/checks.rs ──► block_lists.rs, the crate verify, milters.rs
-//!     └─ proxy.rs (pure), client.rs: whose address it is
-//!                             └─ content ──► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
+//! listen.rs ──► proxy.rs (pure), client.rs: determine the client's address
+//!    │ permit
+//!    ▼
+//! session.rs ─┬─► session/decide.rs ──► the policy crate: authorization
+//!             ├─► logins.rs: password verification
+//!             ├─► call_forward.rs ──► the domain's mail servers: recipient checks
+//!             ├─► session/checks.rs ──► block_lists.rs, the auth crate, milters.rs
+//!             └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
-//! The two types to know are [`Config`] and [`Edge`].
+//! The main types are [`Config`] and [`Edge`].
 
 use std::io;
 use std::net::SocketAddr;

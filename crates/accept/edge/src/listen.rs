@@ -76,9 +76,10 @@ fn admit_connection(
 ) {
     let client = rpc::listen::canonical(client);
     let settings = node.settings();
-    let origin = match node.proxies().contains(client.ip()) {
-        true => AddressOrigin::Proxy,
-        false => AddressOrigin::Connection,
+    let origin = if node.proxies().contains(client.ip()) {
+        AddressOrigin::Proxy
+    } else {
+        AddressOrigin::Connection
     };
     let peer = PeerInfo {
         client,

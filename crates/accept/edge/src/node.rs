@@ -137,9 +137,12 @@ impl Node {
     /// Returns the settings of the listener that the client connected to.
     pub fn listener(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
         let all = self.settings().listeners;
-        let found = all.iter().find(|one| match self.config.is_pod {
-            true => one.port == peer.port,
-            false => one.declared_port == peer.port,
+        let found = all.iter().find(|one| {
+            if self.config.is_pod {
+                one.port == peer.port
+            } else {
+                one.declared_port == peer.port
+            }
         });
         let undeclared = || ListenerSettings {
             name: peer.listener.clone(),

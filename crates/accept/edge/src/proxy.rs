@@ -78,9 +78,10 @@ impl Parser {
             if let Some((header, rest)) = self.rest {
                 let left = bytes.len() - taken;
                 self.rest = Some((header, rest.saturating_sub(left)));
-                return Ok(match left < rest {
-                    true => (bytes.len(), None),
-                    false => (taken + rest, Some(header)),
+                return Ok(if left < rest {
+                    (bytes.len(), None)
+                } else {
+                    (taken + rest, Some(header))
                 });
             }
             self.buffer.push(*byte);

@@ -185,13 +185,12 @@ impl SessionDriver {
             tracing::debug!(%error, "a probe ended");
         } else if let Err(error) = ended {
             let in_content = self.transaction.incoming.is_some();
-            match in_content {
-                true => {
-                    tracing::info!(%client, %error, "the connection was lost within a message; nothing of it was accepted")
-                }
+            if in_content {
+                tracing::info!(%client, %error, "the connection was lost within a message; nothing of it was accepted")
+            } else {
                 // Log at debug level, because health checks often disconnect abruptly outside a
                 // message.
-                false => tracing::debug!(%error, "SMTP session ended with an error"),
+                tracing::debug!(%error, "SMTP session ended with an error")
             }
         }
     }

@@ -1,13 +1,16 @@
 //! An edge node's policy decisions about clients and their mail, as pure functions.
 //!
-//! | stage | function | decides |
-//! |---|---|---|
-//! | connect | [`check_connection`] | whether the client may connect, and may relay without a login |
-//! | AUTH | [`login_offer`], [`authenticate_bearer()`], [`check_login`] | whether AUTH is offered, which account a token belongs to, and whether the account may log in |
-//! | MAIL | [`check_sender`] | whether the client may use the sender address |
-//! | RCPT | [`feedback_admission()`], [`admit_recipient`], [`check_source_routing`], [`recipient_exists`] | whether the recipient is accepted, and for which tenant |
-//! | end of content | [`check_authors`], [`check_dmarc()`], [`effective_priority`] | whether the client may use the author addresses, DMARC enforcement, and message priority |
-//! | between tenants | [`is_external_to`], [`is_authorized_for_authors`], [`null_sender_principal`] | which tenant a client or null-sender mail belongs to |
+//! * **Connect** ([`check_connection`]): whether the client may connect, and may relay without a
+//!   login.
+//! * **AUTH** ([`login_offer`], [`authenticate_bearer()`], [`check_login`]): whether AUTH is
+//!   offered, which account a token belongs to, and whether the account may log in.
+//! * **MAIL** ([`check_sender`]): whether the client may use the sender address.
+//! * **RCPT** ([`feedback_admission()`], [`admit_recipient`], [`check_source_routing`],
+//!   [`recipient_exists`]): whether the recipient is accepted, and for which tenant.
+//! * **End of content** ([`check_authors`], [`check_dmarc()`], [`effective_priority`]): whether the
+//!   client may use the author addresses, DMARC enforcement, and message priority.
+//! * **Between tenants** ([`is_external_to`], [`is_authorized_for_authors`],
+//!   [`null_sender_principal`]): which tenant a client or null-sender mail belongs to.
 //!
 //! Each has the form `fn(&Catalog, &Client, input) -> Verdict<T>`, minus unused arguments.
 //! [`Client`] holds the session state. A verdict accepts (`Ok`, with an [`Admission`] per
@@ -119,8 +122,9 @@ pub fn check_authors(
 /// principal lowers it for all.
 pub fn effective_priority(requested: i8, admissions: &[Admission]) -> i8 {
     let is_own = |admission: &Admission| admission.principal.is_some();
-    match requested <= 0 || admissions.iter().all(is_own) {
-        true => requested,
-        false => 0,
+    if requested <= 0 || admissions.iter().all(is_own) {
+        requested
+    } else {
+        0
     }
 }

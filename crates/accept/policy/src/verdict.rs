@@ -77,9 +77,10 @@ impl Refusal {
 
     /// Returns the reply for the client, with the reason if the client may see it.
     pub fn reply(&self) -> Reply {
-        match self.reveal_reason {
-            true => self.reply.clone().with_text(self.reason.clone()),
-            false => self.reply.clone(),
+        if self.reveal_reason {
+            self.reply.clone().with_text(self.reason.clone())
+        } else {
+            self.reply.clone()
         }
     }
 

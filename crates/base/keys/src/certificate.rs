@@ -133,9 +133,10 @@ pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
             Content::Not(fault) => other = other.or(Some(fault)),
         }
     }
-    match found.is_empty() {
-        true => Err(other.unwrap_or(KeyError::NoPem)),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(other.unwrap_or(KeyError::NoPem))
+    } else {
+        Ok(found)
     }
 }
 

@@ -67,9 +67,10 @@ pub fn read_limited(path: &Path) -> Result<Vec<u8>, FileError> {
             path: path.into(),
             source,
         })?;
-    match bytes.len() as u64 > FILE_BYTES_MAX {
-        true => Err(content_error(path, KeyError::TooLong(FILE_BYTES_MAX))),
-        false => Ok(bytes),
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        Err(content_error(path, KeyError::TooLong(FILE_BYTES_MAX)))
+    } else {
+        Ok(bytes)
     }
 }
 

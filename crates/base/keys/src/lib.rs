@@ -1,17 +1,20 @@
-//! Private keys and certificates as people have them. Every part of the program that reads one reads it here, so that a file that works in
-//! one place works in all, and no octet of a key gets into an error: what a [`KeyError`] holds is numbers.
+//! Parses private keys and certificates in the formats that users commonly have.
+//!
+//! All components use this crate, so a file that works in one place works everywhere. A
+//! [`KeyError`] holds only numbers, so key material cannot leak into an error.
 //!
 //! ```text
-//! text.rs         octets of a file to text: UTF-8, UTF-16, BOM, and base64 of the whole
-//! pem.rs        text to its PEM blocks, with or without line breaks
-//! der.rs          what a block is, by its structure and not by its label
-//! private.rs      private keys, always given as PKCS#8
-//! certificate.rs  certificates: names, times, who made whom, order of a chain
-//! sealing.rs      the keys that seal others on their way
-//! file.rs         the same from files, with errors that name the file
-//! stamp.rs        whether a file is still the one that was read
-//! role.rs         what a node is in its cluster, as its certificate says
-//! redact.rs         takes keys out of texts that were written elsewhere
+//! text.rs         decodes a file to text: UTF-8, UTF-16, BOM, or base64 of the whole file
+//! pem.rs          splits text into PEM blocks, with or without line breaks
+//! base64.rs       lenient base64
+//! der.rs          identifies a block by its structure instead of its label
+//! private.rs      private keys, always returned as PKCS#8
+//! certificate.rs  certificates: names, validity, issuers and chain order
+//! sealing.rs      sealing keys, which encrypt other keys in transit
+//! file.rs         reads the above from files, with errors that name the file
+//! stamp.rs        detects file changes
+//! role.rs         the cluster role in a node's certificate
+//! redact.rs       removes keys from text produced by other code
 //! ```
 
 pub mod base64;

@@ -19,12 +19,13 @@ pub(crate) struct Block {
 /// instead.
 pub(crate) fn blocks(text: &str) -> Vec<Block> {
     let found = parse_blocks(text);
-    match found.is_empty() {
-        true => text::decode_embedded_pem(text)
+    if found.is_empty() {
+        text::decode_embedded_pem(text)
             .iter()
             .flat_map(|text| parse_blocks(text))
-            .collect(),
-        false => found,
+            .collect()
+    } else {
+        found
     }
 }
 

@@ -44,9 +44,10 @@ pub fn redact_keys(text: &str) -> Cow<'_, str> {
         }
         kept = kept.max(place.end);
     }
-    match places.is_empty() {
-        true => Cow::Borrowed(text),
-        false => Cow::Owned(out + &text[kept..]),
+    if places.is_empty() {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(out + &text[kept..])
     }
 }
 
@@ -82,9 +83,10 @@ fn extend_over_last_line(text: &str, end: usize) -> usize {
     let is_alone = behind.is_empty()
         || behind.starts_with(['"', '\'', '`'])
         || BREAKS.iter().any(|line| behind.starts_with(*line));
-    match length > 0 && is_alone {
-        true => text.len() - behind.len(),
-        false => end,
+    if length > 0 && is_alone {
+        text.len() - behind.len()
+    } else {
+        end
     }
 }
 

@@ -238,9 +238,10 @@ impl Allocator {
             now,
         };
         usage_counter.recount(&mut sites);
-        out.next_run_at = match sites.is_empty() && !self.throttles_changed {
-            false => Some(now + TICK_INTERVAL),
-            true => (!self.providers.is_empty()).then(|| now + CLEANUP_INTERVAL),
+        out.next_run_at = if sites.is_empty() && !self.throttles_changed {
+            (!self.providers.is_empty()).then(|| now + CLEANUP_INTERVAL)
+        } else {
+            Some(now + TICK_INTERVAL)
         };
         if is_confirmed {
             slots::trim_slots(&mut sites, &mut self.limits, now);
@@ -279,9 +280,10 @@ impl Allocator {
         is_inherited: bool,
         now: Instant,
     ) {
-        let feedback = match demand.slow_start {
-            true => self.provider_throttle(&demand.provider, now),
-            false => self.providers.get_mut(&demand.provider),
+        let feedback = if demand.slow_start {
+            self.provider_throttle(&demand.provider, now)
+        } else {
+            self.providers.get_mut(&demand.provider)
         };
         if let Some(feedback) = feedback {
             feedback.adopt_connections(if is_inherited { demand.open } else { 0 });
@@ -292,9 +294,12 @@ impl Allocator {
     /// Frees the connection slots and message permits of nodes that stopped reporting, and removes
     /// expired state.
     fn expire(&mut self, out: &mut Output, now: Instant) {
-        let is_gone = |_: &StreamId, node: &mut Node| match node.sites.is_empty() {
-            true => !node.is_connected,
-            false => now >= node.last_report_at + SHARE_LIFETIME + CLOSE_GRACE_PERIOD,
+        let is_gone = |_: &StreamId, node: &mut Node| {
+            if node.sites.is_empty() {
+                !node.is_connected
+            } else {
+                now >= node.last_report_at + SHARE_LIFETIME + CLOSE_GRACE_PERIOD
+            }
         };
         for (stream, node) in self.nodes.extract_if(.., is_gone) {
             for site in node.sites.values() {

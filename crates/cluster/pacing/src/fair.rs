@@ -36,9 +36,10 @@ impl<T> TenantQueue<T> {
     fn take(&mut self) -> Option<T> {
         self.taken = self.taken.wrapping_add(1);
         let least = self.items.back()?.0.priority;
-        let place = match self.taken.is_multiple_of(AGING_INTERVAL) {
-            true => self.items.partition_point(|(one, _)| one.priority > least),
-            false => 0,
+        let place = if self.taken.is_multiple_of(AGING_INTERVAL) {
+            self.items.partition_point(|(one, _)| one.priority > least)
+        } else {
+            0
         };
         self.items.remove(place).map(|(_, item)| item)
     }
@@ -104,11 +105,10 @@ impl<T> FairQueue<T> {
         let is_alone = self.flows.len() == 1;
         let ready = self.flows.iter_mut();
         let mut ready = ready.filter(|flow| !flow.items.is_empty() && is_eligible(&flow.tenant));
-        let flow = match is_alone {
-            true => ready.next()?,
-            false => {
-                ready.min_by_key(|flow| (self.scheduler.lead(&flow.tenant), flow.items.len()))?
-            }
+        let flow = if is_alone {
+            ready.next()?
+        } else {
+            ready.min_by_key(|flow| (self.scheduler.lead(&flow.tenant), flow.items.len()))?
         };
         let item = flow.take();
         self.len -= 1;

@@ -1,14 +1,18 @@
-//! Limits that hold for all delivery nodes together, and the order in which tenants use them. Pure: reports and time come in, answers
-//! go out. `queue-node` drives the [`Allocator`], and `delivery` keeps a [`Share`] for each limited next hop.
+//! Cluster-wide delivery limits, and the scheduling of tenants within them.
 //!
-//! A node opens a connection only in a *slot* and begins a message only with a *permit*. Both come from the allocator and end by themselves:
+//! This crate is pure: the caller passes in node reports and the time. `queue-node` drives the
+//! [`Allocator`], and `delivery` keeps a [`Share`] for each limited next hop.
+//!
+//! A node needs a *slot* to open a connection and a *permit* to start a message. The allocator
+//! grants both, and both expire:
 //!
 //! ```text
-//!  report sent           the node stops        the allocator reuses the slots
-//!      ├── SHARE_LIFETIME ───►├──── CLOSING_TIME ────►│
+//! report sent            the node stops          the allocator reuses the slots
+//!     ├── SHARE_LIFETIME ───►├─ CLOSE_GRACE_PERIOD ─►│
 //! ```
 //!
-//! The node counts from when it sent a report and the allocator from when it got it, so no two clocks are compared.
+//! The node measures from when it sent a report, and the allocator from when it received it. Their
+//! clocks are therefore never compared.
 
 mod allocator;
 mod fair;

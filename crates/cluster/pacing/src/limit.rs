@@ -122,14 +122,13 @@ impl LimitState {
     /// report on an outstanding message permit.
     pub(crate) fn next_message_at(&self, now: Instant) -> Option<Instant> {
         let spaced = self.meter.spaced_at(self.interval(), now);
-        match self.is_learned {
-            true => Some(spaced.max(now + self.pause_left(now))),
-            false => {
-                let room = self
-                    .meter
-                    .capacity_at(&self.limit, self.load.outstanding_permits, now);
-                Some(spaced.max(room?))
-            }
+        if self.is_learned {
+            Some(spaced.max(now + self.pause_left(now)))
+        } else {
+            let room = self
+                .meter
+                .capacity_at(&self.limit, self.load.outstanding_permits, now);
+            Some(spaced.max(room?))
         }
     }
 

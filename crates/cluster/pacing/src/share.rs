@@ -172,9 +172,10 @@ impl Share {
                 flows.len() - 1
             });
             let flow = &mut flows[place];
-            let kept = match now < account.received_at + PERMIT_LIFETIME {
-                true => account.held.min(flow.waiting),
-                false => 0,
+            let kept = if now < account.received_at + PERMIT_LIFETIME {
+                account.held.min(flow.waiting)
+            } else {
+                0
             };
             flow.returned = std::mem::take(&mut account.returned) + account.held - kept;
             flow.used = std::mem::take(&mut account.used);

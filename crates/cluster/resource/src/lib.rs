@@ -14,7 +14,7 @@
 //! | YAML to types | `text`, `node`, `lenient`, `hint`, `names`, `parse` |
 //! | One resource to a document | `validate`, `encode`, `kind/*/encode`, `document`, `seal` |
 //! | Checks across resources | `compile`, `ownership`, `account_claims` |
-//! | Documents to a catalog | `decode`, `table`, `catalog`, `route` |
+//! | Documents to a catalog | `decode`, `document_store`, `catalog`, `route` |
 //!
 //! The other modules each cover one feature across these stages, such as `smart_host`, `pacing`,
 //! `sink` or `dkim`.

@@ -194,11 +194,12 @@ fn check_tenant_scope<T>(request: &Request<T>, permission: Permission) -> Result
     let same = named
         .iter()
         .all(|name| name.as_encoded_bytes() == tenant.as_bytes());
-    match same && role_has_permission(Role::Tenant, permission) {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
+    if same && role_has_permission(Role::Tenant, permission) {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(format!(
             "this call is limited to the mail, history and suppression list of tenant {tenant}; ask an administrator for anything else"
-        ))),
+        )))
     }
 }
 

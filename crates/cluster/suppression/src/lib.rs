@@ -1,11 +1,13 @@
-//! The suppression list: addresses and domains to which a tenant's mail is not sent. Entries are records in the queue's shards.
+//! The suppression list: addresses and domains to which a tenant's mail is not sent. Entries are
+//! stored as records in the queue's shards.
 //!
 //! ```text
-//! entry.rs    an entry, its key and its stored form
-//! rule.rs     which bounces and complaints make an entry (pure)
-//! table.rs    reads and writes entries in the queue
-//! checker.rs  what a delivery node asks for each recipient; key_cache.rs is its copy of a shard's keys (pure)
-//! file/       import of CSV and JSON, export of CSV (pure)
+//! entry.rs      an entry, its key and its stored form
+//! rule.rs       decides which bounces and complaints create an entry (pure)
+//! table.rs      reads and writes entries in the queue
+//! checker.rs    checks each recipient on a delivery node
+//! key_cache.rs  the checker's local copy of a shard's keys (pure)
+//! file/         CSV and JSON import, CSV export (pure)
 //! ```
 
 mod checker;

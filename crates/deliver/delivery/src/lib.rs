@@ -1,15 +1,18 @@
-//! A delivery node: leases items from the queue, delivers them to the next hop, and settles them with the replies.
+//! The delivery node: leases items from the queue, delivers them to the next hop, and settles the
+//! results.
 //!
-//! What it promises: nothing is lost when it dies, for the queue keeps each item until it is settled; and nothing is
-//! sent twice but where SMTP forces it (the node or the connection dies between the final dot and the reply). For that it
-//! keeps a journal of what it said to whom ([`journal`](JournalError)), and it falls silent by itself when the queue does
-//! not answer, before the queue gives its items to another node.
+//! A crash loses no mail, because the queue keeps each item until it is settled. Mail is sent twice
+//! only where SMTP forces it: the node or the connection dies between the final dot and the reply.
+//! Two mechanisms prevent other duplicates. The node records what it sent to whom in a journal
+//! (`outcome::journal`). And if the queue is unreachable, the node stops sending before the queue
+//! reassigns its items.
 //!
 //! ```text
-//!  queue ══ Lease ══► leases ──► intake ──► dispatch ──► next hop's queue ──► worker (one a connection) ══ SMTP ══► next hop
-//!    ▲                              │          │                                 │
-//!    ╚══ Settle ══ settle ◄── outcomes ◄───────┴─────────────────────────────────┘
-//!                                   └──► journal
+//! queue ══ Lease ══► leases ──► intake ──► dispatch ──► next hop's queue
+//!   ▲                             │           │               │
+//!   ║                             ▼           │               ▼
+//!   ╚══ Settle ══ settle ◄──── outcome ◄──────┴──────────── worker ══ SMTP ══► next hop
+//!                                 └──► journal        (one per connection)
 //! ```
 
 mod attempt;

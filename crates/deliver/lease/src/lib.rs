@@ -1,12 +1,14 @@
-//! The lease logic of a delivery node: which lease session to open, reattach or give up, and how
-//! much work to ask for. It does no I/O: stream events, time and the topology come in, and requests
-//! and work go out. The driver is `delivery/src/intake/leases.rs`.
+//! The lease logic of a delivery node. It decides when to open, reattach or abandon a lease
+//! session, and how much work to request.
+//!
+//! This crate does no I/O. It takes stream events, the time and the topology, and returns requests
+//! and work. The driver is `delivery/src/intake/leases.rs`.
 //!
 //! ```text
-//!              OpenSession          SessionOpened
-//!   (closed) ─────────────► opening ─────────────► open ◄──── Reattach (other leader, other stream)
-//!      ▲                                            │
-//!      └── SessionEnded, or 20 s without an answer ─┘
+//!             OpenSession          SessionOpened
+//!  (closed) ─────────────► opening ─────────────► open ◄── Reattach (new leader or stream)
+//!     ▲                                            │
+//!     └── SessionEnded, or no response for 20 s ───┘
 //! ```
 
 mod hints;
@@ -406,9 +408,10 @@ impl Leases {
     }
 
     fn outage_logged(&self) -> OutageLogged {
-        match self.links.is_empty() {
-            true => OutageLogged::Yes,
-            false => OutageLogged::No,
+        if self.links.is_empty() {
+            OutageLogged::Yes
+        } else {
+            OutageLogged::No
         }
     }
 

@@ -93,9 +93,10 @@ pub enum Admission {
 /// (`leaving`) starts no attempt, and releases the item at once so that another node need not wait
 /// for the lease to expire.
 pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
-    match leaving && !planted(Bug::StartsWhileLeaving) {
-        true => Admission::Released(abandon_attempt(node, item, StopReason::Fenced)),
-        false => Admission::Admitted,
+    if leaving && !planted(Bug::StartsWhileLeaving) {
+        Admission::Released(abandon_attempt(node, item, StopReason::Fenced))
+    } else {
+        Admission::Admitted
     }
 }
 

@@ -57,10 +57,13 @@ pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> Next
         TransactionEnd::Lost
         | TransactionEnd::Answered {
             has_more_recipients: false,
-        } => match should_try_next_host(results) {
-            true => NextStep::TryNextHost,
-            false => NextStep::Settle,
-        },
+        } => {
+            if should_try_next_host(results) {
+                NextStep::TryNextHost
+            } else {
+                NextStep::Settle
+            }
+        }
     }
 }
 

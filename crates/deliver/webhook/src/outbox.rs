@@ -107,9 +107,10 @@ impl Outbox {
 
     /// Returns the history position up to which all events are done, which is safe to commit.
     pub fn cursor(&self) -> EventId {
-        match self.pending.is_empty() {
-            true => self.read_position,
-            false => self.done_position,
+        if self.pending.is_empty() {
+            self.read_position
+        } else {
+            self.done_position
         }
     }
 

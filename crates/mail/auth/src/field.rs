@@ -129,9 +129,10 @@ impl FieldWriter {
 
     fn word(&mut self, word: &str) {
         // Count the leading space and a possible trailing semicolon.
-        match self.text.len() - self.line_start + word.len() + 2 > LINE_BYTES {
-            true => self.fold(),
-            false => self.text.push(' '),
+        if self.text.len() - self.line_start + word.len() + 2 > LINE_BYTES {
+            self.fold()
+        } else {
+            self.text.push(' ')
         }
         self.text.push_str(word);
     }
@@ -147,9 +148,10 @@ impl FieldWriter {
 fn token_or_quoted(text: &str, bytes_max: usize) -> String {
     let text = sanitize(text, bytes_max);
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
-    match !text.is_empty() && text.chars().all(plain) {
-        true => text,
-        false => format!("\"{text}\""),
+    if !text.is_empty() && text.chars().all(plain) {
+        text
+    } else {
+        format!("\"{text}\"")
     }
 }
 

@@ -31,9 +31,10 @@ impl<T> Answer<T> {
     /// Builds an answer from the possibly empty records of an existing name.
     pub(crate) fn from_records(records: impl IntoIterator<Item = T>) -> Answer<T> {
         let records: Vec<T> = records.into_iter().collect();
-        match records.is_empty() {
-            true => Answer::NoRecords,
-            false => Answer::Found(records),
+        if records.is_empty() {
+            Answer::NoRecords
+        } else {
+            Answer::Found(records)
         }
     }
 }

@@ -127,9 +127,10 @@ impl Scripted {
 
     /// Sets whether lookups of `name` fail for record types that have no scripted answer.
     pub fn set_failing(&self, name: &str, failing: bool) {
-        match failing {
-            true => self.lock().failing.insert(canonical(name)),
-            false => self.lock().failing.remove(&canonical(name)),
+        if failing {
+            self.lock().failing.insert(canonical(name))
+        } else {
+            self.lock().failing.remove(&canonical(name))
         };
     }
 

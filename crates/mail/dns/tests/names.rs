@@ -385,17 +385,21 @@ async fn lookup_latency() {
     type Script = fn(&str, bool) -> Response;
     let cases: [(&str, Script); 5] = [
         ("all is well", |question, _| plain(question)),
-        ("FORMERR to EDNS", |question, with_edns| match with_edns {
-            true => code(ResponseCode::FormErr),
-            false => plain(question),
+        ("FORMERR to EDNS", |question, with_edns| {
+            if with_edns {
+                code(ResponseCode::FormErr)
+            } else {
+                plain(question)
+            }
         }),
         ("silence to EDNS", |question, with_edns| {
             plain(question).filter(|_| !with_edns)
         }),
         ("SERVFAIL to AAAA", |question, _| {
-            match question.ends_with("AAAA") {
-                true => code(ResponseCode::ServFail),
-                false => plain(question),
+            if question.ends_with("AAAA") {
+                code(ResponseCode::ServFail)
+            } else {
+                plain(question)
             }
         }),
         ("silence to AAAA", |question, _| {

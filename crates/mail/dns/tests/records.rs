@@ -119,9 +119,10 @@ fn respond_from_test_zones(question: &str, _: bool) -> Response {
         _ if WITH_TLSA.contains(&base) => records(&[&format!("{name} TLSA {base}")]),
         _ => code(ResponseCode::NXDomain),
     };
-    match name.ends_with(".signed") {
-        true => secure(response),
-        false => response,
+    if name.ends_with(".signed") {
+        secure(response)
+    } else {
+        response
     }
 }
 
@@ -187,9 +188,12 @@ async fn tlsa_records_require_a_secure_chain() {
 /// off by dropping one packet.
 #[tokio::test]
 async fn aaaa_timeout_keeps_host_secure() {
-    let server = FakeNameServer::start(|question, edns| match question.ends_with("AAAA") {
-        true => None,
-        false => respond_from_test_zones(question, edns),
+    let server = FakeNameServer::start(|question, edns| {
+        if question.ends_with("AAAA") {
+            None
+        } else {
+            respond_from_test_zones(question, edns)
+        }
     })
     .await;
     let resolver = Resolver::with_name_servers(&[server.address]).unwrap();

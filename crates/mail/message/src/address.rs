@@ -55,9 +55,10 @@ impl Mailbox {
         }
         let split = end_of_local(text)?;
         let (local, rest) = text.split_at(split);
-        let host = rest.strip_prefix('@').ok_or(match rest.is_empty() {
-            true => AddressError::NoDomain,
-            false => AddressError::BadLocalPart,
+        let host = rest.strip_prefix('@').ok_or(if rest.is_empty() {
+            AddressError::NoDomain
+        } else {
+            AddressError::BadLocalPart
         })?;
         if local.is_empty() {
             return Err(AddressError::NoLocalPart);
@@ -67,9 +68,10 @@ impl Mailbox {
             host: Host::parse(host)?,
         };
         // Check the length again, because U-labels grow when they are converted to A-labels.
-        match mailbox.byte_len() > MAILBOX_BYTES_MAX {
-            true => Err(AddressError::TooLong),
-            false => Ok(mailbox),
+        if mailbox.byte_len() > MAILBOX_BYTES_MAX {
+            Err(AddressError::TooLong)
+        } else {
+            Ok(mailbox)
         }
     }
 
@@ -80,12 +82,13 @@ impl Mailbox {
         utf8: bool,
         local_host: &Host,
     ) -> Result<Mailbox, AddressError> {
-        match text.eq_ignore_ascii_case("postmaster") {
-            true => Ok(Mailbox {
+        if text.eq_ignore_ascii_case("postmaster") {
+            Ok(Mailbox {
                 local: "postmaster".into(),
                 host: local_host.clone(),
-            }),
-            false => Mailbox::parse(text, utf8),
+            })
+        } else {
+            Mailbox::parse(text, utf8)
         }
     }
 
@@ -153,9 +156,10 @@ pub enum ReversePath {
 impl ReversePath {
     /// Parses the text between the angle brackets. Empty text is the null path.
     pub fn parse(text: &str, utf8: bool) -> Result<ReversePath, AddressError> {
-        match text.is_empty() {
-            true => Ok(ReversePath::Null),
-            false => Mailbox::parse(text, utf8).map(ReversePath::Mailbox),
+        if text.is_empty() {
+            Ok(ReversePath::Null)
+        } else {
+            Mailbox::parse(text, utf8).map(ReversePath::Mailbox)
         }
     }
 
@@ -204,15 +208,17 @@ fn canonical_local(text: &str) -> Result<Arc<str>, AddressError> {
     if !text.starts_with('"') {
         // Leading, trailing or repeated dots are not a valid dot-string, but such addresses exist
         // (`a..b`, `a.`) and their servers expect them unquoted.
-        return match text.chars().all(|char| char == '.' || is_atext(char)) {
-            true => Ok(text.into()),
-            false => Err(AddressError::BadLocalPart),
+        return if text.chars().all(|char| char == '.' || is_atext(char)) {
+            Ok(text.into())
+        } else {
+            Err(AddressError::BadLocalPart)
         };
     }
     let plain = unquote(&text[1..text.len() - 1])?;
-    match is_dot_string(&plain) {
-        true => Ok(plain.into()),
-        false => Ok(quote(&plain).into()),
+    if is_dot_string(&plain) {
+        Ok(plain.into())
+    } else {
+        Ok(quote(&plain).into())
     }
 }
 

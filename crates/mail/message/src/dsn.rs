@@ -113,15 +113,16 @@ impl Dsn<'_> {
         let header = self.returned_header();
         let content = self.original_content.unwrap_or_default();
         let whole = [&header, &b"\r\n"[..], content].concat();
-        match self.original_content.is_some() && seven_bit::is_seven_bit_clean(&whole) {
-            true => write_part(&mut text, &boundary, "Message", MESSAGE_PART_TYPE, &whole),
-            false => write_part(
+        if self.original_content.is_some() && seven_bit::is_seven_bit_clean(&whole) {
+            write_part(&mut text, &boundary, "Message", MESSAGE_PART_TYPE, &whole)
+        } else {
+            write_part(
                 &mut text,
                 &boundary,
                 "Message header",
                 HEADERS_PART_TYPE,
                 &header,
-            ),
+            )
         }
         let _ = write!(text, "--{boundary}--\r\n");
         ComposedDsn {
@@ -231,9 +232,10 @@ impl Dsn<'_> {
     fn write_recipient_status(&self, text: &mut String, recipient: &ReportedRecipient<'_>) {
         let address = one_line(recipient.address, usize::MAX);
         // RFC 6533 section 3: non-ASCII addresses use the address type `utf-8`.
-        let (kind, address) = match address.is_ascii() {
-            true => ("rfc822;", address),
-            false => ("utf-8;", seven_bit::encode_address(&address)),
+        let (kind, address) = if address.is_ascii() {
+            ("rfc822;", address)
+        } else {
+            ("utf-8;", seven_bit::encode_address(&address))
         };
         let (action, class) = match self.action {
             DsnAction::Failed => ("failed", recipient.status.class),

@@ -65,9 +65,10 @@ impl fmt::Display for Notify {
         let flags = [self.success, self.failure, self.delay];
         let flags = WORDS.iter().zip(flags).filter(|(_, flags)| *flags);
         let words: Vec<&str> = flags.map(|(word, _)| *word).collect();
-        match words.is_empty() {
-            true => f.write_str("NEVER"),
-            false => f.write_str(&words.join(",")),
+        if words.is_empty() {
+            f.write_str("NEVER")
+        } else {
+            f.write_str(&words.join(","))
         }
     }
 }
@@ -112,9 +113,12 @@ impl RecipientDsn {
         if text.is_ascii() || !kind.eq_ignore_ascii_case("utf-8") {
             return RecipientDsn::is_valid_orcpt(text).then(|| text.to_owned());
         }
-        let escape = |c: char| match c.is_ascii() {
-            true => c.to_string(),
-            false => format!("\\x{{{:X}}}", u32::from(c)),
+        let escape = |c: char| {
+            if c.is_ascii() {
+                c.to_string()
+            } else {
+                format!("\\x{{{:X}}}", u32::from(c))
+            }
         };
         let mut escaped: String = text.chars().map(escape).collect();
         let valid = text.len() <= ORCPT_BYTES_MAX && is_xtext(&escaped);

@@ -233,12 +233,11 @@ impl ReplyParser {
     pub fn push(&mut self, line: &[u8]) -> Result<Option<Reply>, ReplyError> {
         let Some(parsed) = ReplyLine::parse(line) else {
             let code = line.len() >= 3 && line[..3].iter().all(u8::is_ascii_digit);
-            return Err(
-                match code && matches!(line.get(3), None | Some(b' ' | b'-')) {
-                    true => ReplyError::Malformed,
-                    false => ReplyError::NotAReply,
-                },
-            );
+            return Err(if code && matches!(line.get(3), None | Some(b' ' | b'-')) {
+                ReplyError::Malformed
+            } else {
+                ReplyError::NotAReply
+            });
         };
         let text = String::from_utf8_lossy(parsed.text);
         let (head, tail) = text.split_once(' ').unwrap_or((&text, ""));

@@ -89,9 +89,10 @@ fn isemail_suite_passes() {
         };
         let address = decode_xml_text(element(case, "address"));
         let result = Mailbox::parse(&address, true);
-        match expected {
-            true => taken += 1,
-            false => refused += 1,
+        if expected {
+            taken += 1
+        } else {
+            refused += 1
         }
         if result.is_ok() != expected {
             wrong.push(format!("{diagnosis} {address:?}: {result:?}"));

@@ -161,13 +161,14 @@ fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
         }),
         b'm' => {
             let (occurrence, name, value) = (data.number()?, data.string()?, data.string()?);
-            Response::Header(match value.is_empty() {
-                true => Change::Delete { occurrence, name },
-                false => Change::Replace {
+            Response::Header(if value.is_empty() {
+                Change::Delete { occurrence, name }
+            } else {
+                Change::Replace {
                     occurrence,
                     name,
                     value,
-                },
+                }
             })
         }
         b'b' => Response::Body(data.0),

@@ -29,9 +29,10 @@ pub(crate) fn parse_reply(raw: &[u8]) -> Result<Reply, Error> {
         enhanced = enhanced.or(own.filter(|own| u16::from(own.class) == code / 100));
         texts.push(if own.is_some() { tail } else { &text }.to_owned());
     }
-    let text = match texts.iter().all(String::is_empty) {
-        true => default_reply.text,
-        false => texts.join("\n").into(),
+    let text = if texts.iter().all(String::is_empty) {
+        default_reply.text
+    } else {
+        texts.join("\n").into()
     };
     Ok(Reply::new(code, enhanced.or(default_reply.enhanced), text))
 }

@@ -273,9 +273,10 @@ mod tests {
                         Login::Token { token, .. } => token.expose() == "t0k",
                         Login::Verifiers { .. } => false,
                     };
-                    match good {
-                        true => server.accepted(),
-                        false => server.refused(),
+                    if good {
+                        server.accepted()
+                    } else {
+                        server.refused()
                     }
                 }
                 Step::Accepted => return client.finish().is_ok(),

@@ -1,15 +1,17 @@
-//! Logins as SMTP has them (RFC 4954): both sides of SASL's exchanges, over decoded octets. Pure: nonces and salts come in.
+//! The client and server sides of SASL for SMTP AUTH (RFC 4954), operating on decoded bytes. This
+//! crate is pure: the caller supplies nonces and salts.
 //!
 //! ```text
-//! secret.rs     a password or token that no log shows
-//! verifier.rs   what a server keeps of a password (RFC 5803)
-//! scram.rs      the messages of SCRAM (RFC 5802) and their arithmetic
-//! line.rs       challenges and responses as base64
-//! server.rs     one login, the server's side
-//! client.rs     one login, the client's side
+//! secret.rs    a password or token that is redacted in logs
+//! verifier.rs  stored password verifiers (RFC 5803)
+//! scram.rs     SCRAM messages and computations (RFC 5802)
+//! line.rs      base64 encoding of challenges and responses
+//! server.rs    the server side of an exchange
+//! client.rs    the client side of an exchange
+//! token/       verifies JSON Web Tokens (RFC 7519)
 //! ```
 //!
-//! **Invariant:** no octet of a password or token stands in an error or in the output of `Debug`.
+//! **Invariant:** no part of a password or token appears in an error or in `Debug` output.
 
 pub mod client;
 pub mod line;

@@ -1,9 +1,14 @@
-//! One login, the server's side: responses in, challenges and questions out.
+//! The server side of a SASL exchange. It takes client responses, and returns challenges for the
+//! client and questions for the caller.
 //!
 //! ```text
-//! PLAIN, LOGIN        response… ──► Password ──► accepted | refused
-//! OAUTHBEARER, XOAUTH2 response ──► Token ──► accepted | refused ──► a challenge that says why ──► refused
-//! SCRAM-SHA-256       response ──► Verifiers ──► challenge ──► response ──► Proven ──► accepted ──► challenge ──► done
+//! PLAIN, LOGIN
+//!     responses ──► Password ──► Accepted or Refused
+//! OAUTHBEARER, XOAUTH2
+//!     response ──► Token ─┬─► Accepted
+//!                         └─► challenge with the error ──► Refused
+//! SCRAM-SHA-256
+//!     response ──► Verifiers ──► challenge ──► response ──► Proven ──► challenge ──► Accepted
 //! ```
 
 use base64::Engine;

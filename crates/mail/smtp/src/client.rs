@@ -1,25 +1,40 @@
-//! The client side: input, answers, output, deadlines. Replies are judged in `replies`, a transaction's content and results
-//! are in `transaction`.
+//! The SMTP client state machine: input, driver answers, output and deadlines. `replies` handles
+//! replies, and `transaction` holds a transaction's content and results.
 //!
 //! ```text
-//! Talking ──► Idle ── Send ──► Talking ── 354 ──► Content ── last ──► AtDot ── Proceed ──► Talking
-//!    ▲         │ Quit                              │ Abort              │ Abort              │ Done
-//!    │         ▼                                   ▼                    ▼                    ▼
-//!    └─────► Closed ◄──────────────────────────────┴────────────────────┘                  Idle
+//! AwaitingReply ──► Idle ── Quit ─────────────────────► Closed
+//!                    │ Send                               ▲
+//!                    ▼                                    │
+//!               AwaitingReply                             │
+//!                    │ 354                                │
+//!                    ▼                                    │
+//!                 Content ── Abort ───────────────────────┤
+//!                    │ last Body                          │
+//!                    ▼                                    │
+//!          AwaitingDotConfirmation ── Abort ──────────────┘
+//!                    │ Proceed
+//!                    ▼
+//!               AwaitingReply ── Done ──► Idle
 //! ```
 //!
-//! Before the first Idle may come STARTTLS (RFC 3207): Securing until the handshake is done, then EHLO again, for nothing of what
-//! was said in clear counts (section 4.2), least of all what came behind the reply to the command (CVE-2011-0411).
+//! The session can also go from `AwaitingReply` directly to `Closed`.
 //!
-//! With BDAT (RFC 3030, in `chunks`) Content follows the last reply to RCPT, and AtDot the reply to each chunk but the last.
+//! STARTTLS (RFC 3207) may precede the first `Idle`. The session stays in `TlsHandshake` until the
+//! handshake completes, and then repeats EHLO. It discards everything received in plaintext
+//! (section 4.2), especially any data after the reply to STARTTLS (CVE-2011-0411). AUTH (RFC 4954,
+//! in `auth`) comes next.
 //!
-//! A login (RFC 4954) comes after that, and is in `auth`.
+//! With BDAT (RFC 3030, in `chunks`), `Content` follows the last reply to RCPT, and
+//! `AwaitingDotConfirmation` follows the reply to each chunk except the last.
 //!
-//! Commands wait in one queue, replies that are on their way in another; with PIPELINING (RFC 2920) the whole queue of
-//! commands goes out at once, without it one by one. That is the only difference.
+//! One queue holds unsent commands, and another the expected replies. With PIPELINING (RFC 2920),
+//! all queued commands are sent at once. Without it, they are sent one at a time. Nothing else
+//! differs.
 //!
 //! # Diagnostics
-//! What a peer does wrong ends in an [`Outcome`] or a [`Failure`]; nothing it sends ends more than its own session.
+//!
+//! A peer's protocol error results in an [`Outcome`] or a [`Failure`]. A peer's input can end only
+//! its own session.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -249,9 +249,10 @@ impl fmt::Display for Command {
 }
 
 fn require_no_arguments(rest: &str, command: Command) -> Result<Command, CommandError> {
-    match rest.is_empty() {
-        true => Ok(command),
-        false => Err(CommandError::BadArguments),
+    if rest.is_empty() {
+        Ok(command)
+    } else {
+        Err(CommandError::BadArguments)
     }
 }
 
@@ -280,12 +281,11 @@ fn parse_helo(rest: &str, submitted: bool) -> Result<String, CommandError> {
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| UNKNOWN_CLIENT.into()));
     }
-    match !name.is_empty()
-        && name.len() <= message::limits::DOMAIN_BYTES_MAX
-        && name.bytes().all(fit)
+    if !name.is_empty() && name.len() <= message::limits::DOMAIN_BYTES_MAX && name.bytes().all(fit)
     {
-        true => Ok(name.to_owned()),
-        false => Err(CommandError::BadHello),
+        Ok(name.to_owned())
+    } else {
+        Err(CommandError::BadHello)
     }
 }
 

@@ -162,9 +162,10 @@ impl Decoder {
 
     /// Checks that every CR is part of a CRLF or is the last byte of the chunk.
     fn check_crs(bytes: &[u8], expected: usize, crs_before: usize) -> Result<(), LineError> {
-        match memchr_iter(b'\r', bytes).count() + crs_before == expected {
-            true => Ok(()),
-            false => Err(LineError::BareCr),
+        if memchr_iter(b'\r', bytes).count() + crs_before == expected {
+            Ok(())
+        } else {
+            Err(LineError::BareCr)
         }
     }
 

@@ -1,27 +1,30 @@
-//! The server side: input, answers, output, deadlines. The verb table is in `verbs`, logins are in `auth`,
-//! content is in `content`, and BDAT in `chunks`.
+//! The SMTP server state machine: input, driver answers, output and deadlines. Commands are handled
+//! in `verbs`, AUTH in `auth`, content in `content`, and BDAT in `chunks`.
 //!
 //! ```text
-//! Connecting ──► Command ◄──────────────────────────────────────────────┐
-//!     │            │ MAIL, RCPT, DATA: a question                       │
-//!     │            ├──────────────────────► Asking ── refused, accepted ┤
-//!     │            │                          │ DATA accepted: 354      │
-//!     │            │                          ▼                         │
-//!     │            │                        Content ── refused ─────────┤
-//!     │            │                          │ CRLF.CRLF               │
-//!     ▼            │                          ▼                         │
-//!  Rejected ───────┴────► Closed ◄───────── Committing ── answered ─────┘
+//! Connecting ──► Command ◄───────────────────────────────────────────────────┐
+//!     │            │ MAIL, RCPT, DATA                                        │
+//!     │            ├─────────────────► AwaitingDecision ── refused, accepted ┤
+//!     │            │                          │ DATA accepted: 354           │
+//!     │            │                          ▼                              │
+//!     │            │                        Content ── refused ──────────────┤
+//!     │            │                          │ CRLF.CRLF                    │
+//!     ▼            │                          ▼                              │
+//!  Rejected ───────┴────► Closed ◄───────── Committing ── answered ──────────┘
 //! ```
 //!
-//! BDAT (RFC 3030) leads to Content for the octets of its chunk, and back to Command or, with LAST, on to Committing.
+//! BDAT (RFC 3030) enters `Content` for the bytes of its chunk. The session then returns to
+//! `Command` or, with LAST, proceeds to `Committing`.
 //!
-//! STARTTLS (RFC 3207) leads from Command to Securing, and the end of the handshake back. What the client sent in clear after
-//! the command is thrown away: were it kept, an attacker on the way could put commands in front of the client's own
-//! (CVE-2011-0411). Everything that was said in clear is forgotten too, EHLO with it (RFC 3207 section 4.2).
+//! STARTTLS (RFC 3207) moves from `Command` to `TlsHandshake`, and back when the handshake
+//! completes. Plaintext received after STARTTLS is discarded. Otherwise an on-path attacker could
+//! inject commands ahead of the client's (CVE-2011-0411). All state from the plaintext phase is
+//! reset too, including EHLO (RFC 3207 section 4.2).
 //!
 //! # Diagnostics
-//! All replies come from the table in `message::code` or from the driver's answers. Nothing that a peer sends ends more than
-//! its own session.
+//!
+//! All replies come from the table in `message::code` or from the driver's answers. A peer's input
+//! can end only its own session.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -174,9 +174,10 @@ impl Dane {
         // The certificate must be valid for the TLSA base domain or the recipient domain (RFC 7672
         // section 3.2.2), with wildcards as in section 3.2.3.
         let is_for = |host: &String| certificate.names.iter().any(|name| matches(name, host));
-        match is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
-            true => Ok(()),
-            false => Err(DaneMismatch::Name(self.base.clone())),
+        if is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
+            Ok(())
+        } else {
+            Err(DaneMismatch::Name(self.base.clone()))
         }
     }
 

@@ -1,11 +1,11 @@
-//! What a receiver demands of TLS: MTA-STS (RFC 8461) and DANE (RFC 7672). Pure: records, policies, certificates and the time come in
-//! as arguments.
+//! A receiver's TLS requirements: MTA-STS (RFC 8461) and DANE (RFC 7672). This crate is pure: the
+//! caller passes in records, policies, certificates and the time.
 //!
 //! ```text
-//! sts.rs     the TXT record, the policy, and its patterns
-//! cache.rs   how long a policy holds, and when it is fetched again
-//! dane.rs    TLSA records, and whether a chain of certificates matches them
-//! requirement.rs  what follows from both for one host
+//! sts.rs          parses the TXT record, the policy and its MX patterns
+//! cache.rs        policy expiry and refresh
+//! dane.rs         matches a certificate chain against TLSA records
+//! requirement.rs  combines both into the requirement for one host
 //! ```
 
 pub mod cache;

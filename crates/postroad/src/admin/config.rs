@@ -97,12 +97,13 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     check_acknowledged(&view, revision)?;
     if settings.output == Output::Table {
         let elapsed = elapsed.as_millis();
-        match view.nodes.iter().any(uses_queue_config) {
-            true => println!(
+        if view.nodes.iter().any(uses_queue_config) {
+            println!(
                 "in effect at {} within {elapsed} ms",
                 format_node_counts(&view)
-            ),
-            false => println!("in effect nowhere: no node that runs goes by what is applied"),
+            )
+        } else {
+            println!("in effect nowhere: no node that runs goes by what is applied")
         }
     }
     Ok(())
@@ -159,9 +160,10 @@ fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
                 .map(|one| describe_rejection(node, one)),
         );
     }
-    match faults.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Failed(faults.join("\n"))),
+    if faults.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Failed(faults.join("\n")))
     }
 }
 

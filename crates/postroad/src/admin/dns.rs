@@ -77,9 +77,10 @@ pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
 
 fn parse_kubectl_output(output: &Output, all_namespaces: bool) -> Result<Vec<Item>, Failure> {
     if !output.status.success() {
-        let hint = match all_namespaces {
-            true => "; who may not look into all namespaces names one with --namespace",
-            false => "",
+        let hint = if all_namespaces {
+            "; who may not look into all namespaces names one with --namespace"
+        } else {
+            ""
         };
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(Failure::Unreachable(format!(

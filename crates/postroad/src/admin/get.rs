@@ -149,12 +149,13 @@ fn explain_empty_config(view: &ConfigView) {
     files.retain(|files| !files.is_empty());
     files.sort_unstable();
     files.dedup();
-    let instead = match files.is_empty() {
-        true => "declare something with `postroad apply -f DIR`".to_owned(),
-        false => format!(
+    let instead = if files.is_empty() {
+        "declare something with `postroad apply -f DIR`".to_owned()
+    } else {
+        format!(
             "nodes here read {} (-f); `postroad check -f DIR` says what that means",
             sanitize(&files.join(", "))
-        ),
+        )
     };
     eprintln!("postroad: nothing is declared in the queue; {instead}");
 }

@@ -101,8 +101,9 @@ pub fn seal(
         let sealed = newest.seal(context, private.pem().as_bytes());
         documents.push(dkim_key(named, &key_info, sealed));
     }
-    match faults.is_empty() {
-        true => Ok(documents),
-        false => Err(Failure::Failed(faults.join("\n"))),
+    if faults.is_empty() {
+        Ok(documents)
+    } else {
+        Err(Failure::Failed(faults.join("\n")))
     }
 }

@@ -154,12 +154,13 @@ pub async fn groups(settings: settings::MembersList) -> Result<(), Failure> {
     }
     let leaderless = members.groups.iter().filter(|group| group.leader_node == 0);
     let leaderless: Vec<String> = leaderless.map(|group| name(group.group)).collect();
-    match leaderless.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Failed(format!(
+    if leaderless.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Failed(format!(
             "without a leader: {}; a majority of their nodes must run",
             leaderless.join(", ")
-        ))),
+        )))
     }
 }
 
@@ -207,9 +208,10 @@ fn state(group: &MemberGroup) -> String {
             join_node_ids(&group.placed)
         );
     }
-    match group.voters == group.placed {
-        true => "whole".to_owned(),
-        false => format!("is to move to {}", join_node_ids(&group.placed)),
+    if group.voters == group.placed {
+        "whole".to_owned()
+    } else {
+        format!("is to move to {}", join_node_ids(&group.placed))
     }
 }
 

@@ -99,9 +99,10 @@ pub async fn request_pause(
     request: PauseRequest,
 ) -> Result<PauseResponse, Failure> {
     let answer = client.pause(request).await?;
-    match answer.refusal.is_empty() {
-        true => Ok(answer),
-        false => Err(Failure::Failed(sanitize(&answer.refusal))),
+    if answer.refusal.is_empty() {
+        Ok(answer)
+    } else {
+        Err(Failure::Failed(sanitize(&answer.refusal)))
     }
 }
 

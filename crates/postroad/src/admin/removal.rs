@@ -34,11 +34,12 @@ pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Re
         eprintln!("no RelayDomain would remain: mail would be refused");
     }
     if !std::io::stdin().is_terminal() {
-        return match none_remains {
-            true => Err(Failure::usage(
+        return if none_remains {
+            Err(Failure::usage(
                 "nothing was changed: nobody can be asked here whether that is meant, so say --yes",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         };
     }
     eprint!("remove {} document(s)? [y/N] ", removed.len());

@@ -79,12 +79,13 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
             lost["message"], lost["return_path"], lost["lost"]
         );
     }
-    match found.lost.is_empty() && problems.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Failed(
+    if found.lost.is_empty() && problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Failed(
             "not everything could be read; the other replicas, if there are any, have it"
                 .to_owned(),
-        )),
+        ))
     }
 }
 

@@ -41,9 +41,10 @@ pub async fn run(settings: settings::Send) -> Result<(), Failure> {
 fn send(settings: &settings::Send) -> Result<(), Failure> {
     let host = role::hostname(settings.hostname.as_deref())?;
     let envelope = envelope(settings)?;
-    let content = match settings.stdin {
-        true => normalize_to_crlf(&read_stdin()?),
-        false => default_message(settings, &host),
+    let content = if settings.stdin {
+        normalize_to_crlf(&read_stdin()?)
+    } else {
+        default_message(settings, &host)
     };
     let recipients = envelope.recipients.clone();
     let transaction = Transaction {
@@ -70,9 +71,10 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
     let outcome = run_session(config, stream, &tls, transaction, content.into());
     let outcome = outcome.map_err(|error| {
         let text = format!("{server}: {}", error.text);
-        match error.is_auth_failure {
-            true => Failure::Failed(text),
-            false => Failure::Unreachable(text),
+        if error.is_auth_failure {
+            Failure::Failed(text)
+        } else {
+            Failure::Unreachable(text)
         }
     })?;
     print_results(&recipients, &outcome)
@@ -219,9 +221,10 @@ fn run_session(
         match session.drain() {
             Output::Write(bytes) => {
                 if let Err(error) = stream.write_all(&bytes).and_then(|()| stream.flush()) {
-                    let reason = match is_timeout(&error) {
-                        true => format!("the server took no octets for {block:?}"),
-                        false => error.to_string(),
+                    let reason = if is_timeout(&error) {
+                        format!("the server took no octets for {block:?}")
+                    } else {
+                        error.to_string()
                     };
                     session.connection_lost(&reason, Instant::now());
                 }

@@ -65,8 +65,8 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
     let mut last = io::Error::other("it has no address");
     for &address in addresses {
         let connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        let greeted = connection.and_then(|socket| match greeting_timed_out(&socket) {
-            true => {
+        let greeted = connection.and_then(|socket| {
+            if greeting_timed_out(&socket) {
                 // Close the connection first, because some servers handle one client at a time.
                 drop(socket);
                 let begins_with_tls = begins_with_tls(address).unwrap_or(false);
@@ -78,11 +78,12 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
                     socket,
                     implicit_tls: begins_with_tls,
                 })
+            } else {
+                Ok(ServerConnection {
+                    socket,
+                    implicit_tls: false,
+                })
             }
-            false => Ok(ServerConnection {
-                socket,
-                implicit_tls: false,
-            }),
         });
         match greeted {
             Ok(connection) => return Ok(connection),

@@ -36,9 +36,10 @@ pub fn format_span(ms: u64) -> String {
 
 /// Formats a time relative to now: `in 5m 0s`, `3s ago`.
 pub fn format_relative_time(at_ms: u64, now_ms: u64) -> String {
-    match at_ms > now_ms {
-        true => format!("in {}", format_span(at_ms - now_ms)),
-        false => format!("{} ago", format_span(now_ms - at_ms)),
+    if at_ms > now_ms {
+        format!("in {}", format_span(at_ms - now_ms))
+    } else {
+        format!("{} ago", format_span(now_ms - at_ms))
     }
 }
 

@@ -47,9 +47,10 @@ impl SealedDkimKeys {
         self.unseal_all(documents, cluster_id);
         let mut signing = delivery::SigningKeys::default();
         for dkim in catalog.dkim() {
-            let missing = match dkim.defer_without_key {
-                true => MissingKeyPolicy::Defer,
-                false => MissingKeyPolicy::SendUnsigned,
+            let missing = if dkim.defer_without_key {
+                MissingKeyPolicy::Defer
+            } else {
+                MissingKeyPolicy::SendUnsigned
             };
             signing.add_domain(&dkim.tenant, &dkim.domain, missing);
             signing.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());

@@ -55,7 +55,7 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let resolver = dns::Resolver::scripted(dns::Scripted::new());
     let overrides = up::Overrides {
         resolver: Some(resolver.clone()),
-        edges,
+        edges: edge_configs,
         delivery: |config| config.test_domain = Some(TEST_DOMAIN),
     };
     let up_settings = up_settings(&settings, &files)?;

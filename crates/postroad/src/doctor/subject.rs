@@ -65,11 +65,12 @@ fn selector(text: &str) -> Result<String, Failure> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         !label.is_empty() && label.chars().all(is_plain)
     };
-    match name.split('.').all(is_label) {
-        true => Ok(name.to_owned()),
-        false => Err(Failure::usage(format!(
+    if name.split('.').all(is_label) {
+        Ok(name.to_owned())
+    } else {
+        Err(Failure::usage(format!(
             "--selector: `{text}` is not a selector; write what stands behind s= in a DKIM-Signature"
-        ))),
+        )))
     }
 }
 

@@ -111,9 +111,10 @@ pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
             continue;
         }
         let mut newer = NEWER_POOL_FILES.iter().map(|name| path.join(name));
-        let file = match name_of(&file) == POOL_FILE {
-            true => newer.rfind(|newer| newer.exists()).unwrap_or(file),
-            false => file,
+        let file = if name_of(&file) == POOL_FILE {
+            newer.rfind(|newer| newer.exists()).unwrap_or(file)
+        } else {
+            file
         };
         let meta = fs::metadata(&file).map_err(|source| DirError::io(&file, source))?;
         if meta.is_file() {
@@ -176,13 +177,15 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
         let stem = entry.file_stem().map(Path::new).unwrap_or(&entry);
         let has_inner_extension =
             extension_of(stem).is_some_and(|inner| is_resource_extension(&inner));
-        let wanted = match has_inner_extension {
-            true => name_of(stem),
-            false => format!("{}.yaml", name_of(stem)),
+        let wanted = if has_inner_extension {
+            name_of(stem)
+        } else {
+            format!("{}.yaml", name_of(stem))
         };
-        let looks_intended = match EDITOR_EXTENSIONS.contains(&&*last) {
-            true => has_inner_extension || peek(&entry).contains(API_GROUP_PREFIX),
-            false => begins_as_resource(&entry),
+        let looks_intended = if EDITOR_EXTENSIONS.contains(&&*last) {
+            has_inner_extension || peek(&entry).contains(API_GROUP_PREFIX)
+        } else {
+            begins_as_resource(&entry)
         };
         if looks_intended {
             notes.push(format!(
@@ -202,13 +205,11 @@ fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
             return false;
         }
         *left -= 1;
-        match entry.is_dir() {
-            true => levels > 1 && holds_resources(entry, levels - 1, left),
-            false => {
-                let may_hold =
-                    extension_of(entry).is_some_and(|ending| is_resource_extension(&ending));
-                is_always_read(entry) || may_hold && begins_as_resource(entry)
-            }
+        if entry.is_dir() {
+            levels > 1 && holds_resources(entry, levels - 1, left)
+        } else {
+            let may_hold = extension_of(entry).is_some_and(|ending| is_resource_extension(&ending));
+            is_always_read(entry) || may_hold && begins_as_resource(entry)
         }
     })
 }

@@ -154,11 +154,12 @@ pub(super) fn label(text: &str) -> Result<String, String> {
         && text.len() <= LABEL_BYTES_MAX
         && !text.starts_with('-')
         && !text.ends_with('-');
-    match good {
-        true => Ok(text.into()),
-        false => Err(format!(
+    if good {
+        Ok(text.into())
+    } else {
+        Err(format!(
             "`{text}`: write small letters, digits and hyphens, {LABEL_BYTES_MAX} at most, as web-shop"
-        )),
+        ))
     }
 }
 

@@ -163,9 +163,10 @@ impl TestEnv {
             .append(true)
             .open(self.log_path())
             .unwrap();
-        let name: &[&str] = match extra_args.contains(&"--hostname") {
-            true => &[],
-            false => &["--hostname", "relay.example"],
+        let name: &[&str] = if extra_args.contains(&"--hostname") {
+            &[]
+        } else {
+            &["--hostname", "relay.example"]
         };
         let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
             .arg("up")

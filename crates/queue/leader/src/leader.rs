@@ -466,9 +466,10 @@ impl Leader {
         if let Some(since) = self.batch_started_at {
             wake = wake.min(since + BATCH_WINDOW);
         }
-        let due = match streams.has_credit() {
-            true => self.scheduler.next_wake(),
-            false => self.scheduler.next_survey(),
+        let due = if streams.has_credit() {
+            self.scheduler.next_wake()
+        } else {
+            self.scheduler.next_survey()
         };
         if let Some(due) = due {
             let left = Duration::from_millis(due.0.saturating_sub(self.time(now).0));
@@ -806,9 +807,10 @@ impl Leader {
             ack: AckMode::Commit,
             urgent: false,
         });
-        match planted(Bug::AnsweredEarly) {
-            true => cx.out.answer_append(request, AppendOutcome::Created),
-            false => cx.out.at_commit.push((ticket, request)),
+        if planted(Bug::AnsweredEarly) {
+            cx.out.answer_append(request, AppendOutcome::Created)
+        } else {
+            cx.out.at_commit.push((ticket, request))
         }
     }
 
@@ -1034,20 +1036,22 @@ impl Leader {
             .dsn
             .as_deref()
             .filter(|_| !planted(Bug::MessageDsnDropped));
-        let (tenant, has_principal) = match planted(Bug::OwnerOfMessage) {
-            true => (
+        let (tenant, has_principal) = if planted(Bug::OwnerOfMessage) {
+            (
                 message.tenant.to_string(),
                 !message.origin.principal.is_empty(),
-            ),
-            false => (
+            )
+        } else {
+            (
                 row.tenant(&message).to_string(),
                 !row.principal(&message).is_empty(),
-            ),
+            )
         };
         // Look up the backlog only if there is one, so that ordinary mail costs no lookup.
-        let counts = match self.scheduler.has_due(&row.destination) {
-            true => rows.destinations().get(&row.destination),
-            false => None,
+        let counts = if self.scheduler.has_due(&row.destination) {
+            rows.destinations().get(&row.destination)
+        } else {
+            None
         };
         let handout = v1::Handout {
             item: Some(item_ref(item)),
@@ -2041,9 +2045,10 @@ impl Leader {
             PendingHeaderRead::Timer(item, _) => item.message,
             PendingHeaderRead::Report(message, _) => *message,
         };
-        let wanted = match returns_full_message(message) {
-            true => message.size,
-            false => u64::from(message.header_size).min(HEADER_BYTES_MAX),
+        let wanted = if returns_full_message(message) {
+            message.size
+        } else {
+            u64::from(message.header_size).min(HEADER_BYTES_MAX)
         };
         if let Some(body) = cx.bodies.get(&id) {
             let header = body.slice(..(wanted as usize).min(body.len()));
@@ -2117,10 +2122,7 @@ impl Leader {
         let near @ [sender, recipient] =
             [domain_of(&message.return_path), domain_of(&chosen.address)];
         // Relayed mail was accepted for the sender's domain, all other mail for the recipient's.
-        let admitted = match relayed.is_none() {
-            true => recipient,
-            false => sender,
-        };
+        let admitted = if relayed.is_none() { recipient } else { sender };
         let told = self.policy.reports.clone();
         let from = told.reports.choose(tenant, &near, admitted);
         warn_if_fallback_domain(from);
@@ -2138,15 +2140,14 @@ impl Leader {
                 reported
             })
             .collect();
-        let (header, content) = match returns_full_message(message) && reason == Reason::Failed {
-            true => {
-                let end = (message.header_size as usize).min(header.len());
-                (&header[..end], Some(&header[end..]))
-            }
-            false => (
+        let (header, content) = if returns_full_message(message) && reason == Reason::Failed {
+            let end = (message.header_size as usize).min(header.len());
+            (&header[..end], Some(&header[end..]))
+        } else {
+            (
                 &header[..(message.header_size as usize).min(header.len())],
                 None,
-            ),
+            )
         };
         let dsn = message.dsn.as_ref().filter(|_| !planted(Bug::EnvidIgnored));
         let envid = dsn.map_or("", |dsn| &dsn.envid);
@@ -2247,9 +2248,10 @@ impl Leader {
             self.timers_in_progress.remove(&report_timer_id(id));
             return;
         };
-        let batch = match delayed {
-            true => self.collect_delayed(id, &message, cx),
-            false => collect_ended(id, &message, cx.rows),
+        let batch = if delayed {
+            self.collect_delayed(id, &message, cx)
+        } else {
+            collect_ended(id, &message, cx.rows)
         };
         if batch.items.is_empty() {
             self.timers_in_progress.remove(&report_timer_id(id));
@@ -2782,9 +2784,10 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let in_force = cx.rows.shard().active_version();
-        let supported_version = match planted(Bug::VersionEarly) {
-            true => queue::version::NEWEST,
-            false => supported_version,
+        let supported_version = if planted(Bug::VersionEarly) {
+            queue::version::NEWEST
+        } else {
+            supported_version
         };
         if supported_version > in_force {
             tracing::debug!(

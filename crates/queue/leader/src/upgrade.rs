@@ -109,9 +109,10 @@ impl UpgradeGate {
         if known.own <= in_force {
             return UpgradeStatus::Done;
         }
-        let all = match planted(Bug::UpgradeIgnoresClients) {
-            true => known.voters,
-            false => known.all,
+        let all = if planted(Bug::UpgradeIgnoresClients) {
+            known.voters
+        } else {
+            known.all
         };
         let next = all.min(known.voters).min(known.own);
         if next <= in_force {

@@ -1,4 +1,4 @@
-//! What the threads of a node tell each other.
+//! Messages between the threads of a queue node.
 //!
 //! ```text
 //!  gRPC tasks ──calls──► state thread ──proposals──► Raft thread ──writes──► log thread
@@ -6,8 +6,10 @@
 //!       └────answers──────┘  │  └──────committed───────┘  │ │  └───persisted────┘
 //!                    flush helper                 peers ──┘ └──► peers
 //! ```
-//! Waking a thread is expensive, so events travel in batches. If Raft is free, the sender of a proposal, a peer's message
-//! or a finished write handles that event in its own thread ([`Mailbox`]).
+//!
+//! Waking a thread is expensive, so events are sent in batches. If Raft is idle, the sender of a
+//! proposal, a peer message or a completed write handles that event on its own thread
+//! ([`Mailbox`]).
 
 mod records;
 mod reply;

@@ -1,7 +1,9 @@
-//! A queue node: append, lease and settle, durably. raft-rs, a log on disk, metadata, gRPC.
+//! The queue node: durable append, lease and settle, built on raft-rs, an on-disk log, a row store
+//! and gRPC.
 //!
-//! **The instant of responsibility**: an Append is answered when its entry is committed, which means fsynced on a
-//! majority of the shard's replicas. From then on no single machine's death loses the mail.
+//! **Durability:** an append is acknowledged only when its entry is committed, that is, fsynced on
+//! a majority of the shard's replicas. From then on, a replicated shard survives the loss of any
+//! one machine without losing the message.
 //!
 //! ```text
 //!           serve/ (gRPC)            peer (replicas)
@@ -13,11 +15,14 @@
 //!                rows (fjall, flushed every 2 s; the log is their write-ahead log)
 //! ```
 //!
-//! * `leader`: what a leader decides before the log; `queue::apply` is what comes after it.
-//! * `replica`: one Raft group's replica, its rows and snapshots, and their octets; `wal`: the log on disk.
-//! * `run`: start and end; `runtime`: the threads; `serve`: the services; `peer`: the streams to other replicas.
-//! * `config_broadcaster`: documents as applied here, for the nodes that watch them.
-//! * [`identity`]: whose disk this is, and first start. [`salvage`]: what can be read of a node that does not start.
+//! * `leader` (crate): decisions before the log. `queue::apply` runs after it.
+//! * `replica` (crate): one replica of a Raft group, with its rows, snapshots and their encodings.
+//! * `wal` (crate): the log on disk.
+//! * `run`: startup and shutdown. `runtime`: the threads.
+//! * `serve`: the gRPC services. `peer`: the streams to other replicas.
+//! * `config_broadcaster`: serves the applied config documents to watching nodes.
+//! * [`identity`]: the identity of the data directory, and cluster bootstrap.
+//! * [`salvage`]: extracts mail from a node that no longer starts.
 
 mod allocation;
 pub mod config;

@@ -48,9 +48,10 @@ pub async fn run(
     loop {
         let opened = Instant::now();
         let end = run_once(&config, &shutdown, &ready, no_space_timeout).await;
-        no_space_timeout = match opened.elapsed() > 10 * no_space_timeout {
-            true => NO_SPACE_TIMEOUT,
-            false => (2 * no_space_timeout).min(NO_SPACE_TIMEOUT_MAX),
+        no_space_timeout = if opened.elapsed() > 10 * no_space_timeout {
+            NO_SPACE_TIMEOUT
+        } else {
+            (2 * no_space_timeout).min(NO_SPACE_TIMEOUT_MAX)
         };
         match end {
             Err(Error::Store(StoreError::NoSpace(reason))) => {

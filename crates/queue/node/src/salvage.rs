@@ -153,10 +153,11 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
     for entry in fs::read_dir(from).map_err(io_error_at(from))? {
         let entry = entry.map_err(io_error_at(from))?;
         let (path, target) = (entry.path(), to.join(entry.file_name()));
-        match entry.file_type().map_err(io_error_at(&path))?.is_dir() {
-            true => copy_all(&path, &target)?,
+        if entry.file_type().map_err(io_error_at(&path))?.is_dir() {
+            copy_all(&path, &target)?
+        } else {
             // Journals are preallocated and nearly empty, so each copy may take about 64 MiB.
-            false => drop(fs::copy(&path, &target).map_err(io_error_at(&path))?),
+            fs::copy(&path, &target).map_err(io_error_at(&path))?;
         }
     }
     Ok(())
@@ -284,9 +285,10 @@ fn body(
             .and_then(|d| d.get(..extent.length as usize));
         whole.extend_from_slice(piece.ok_or(BodyRecoveryError::OutOfRange)?);
     }
-    match message.body_digest().matches(&whole) {
-        true => Ok(whole.freeze()),
-        false => Err(BodyRecoveryError::DigestMismatch),
+    if message.body_digest().matches(&whole) {
+        Ok(whole.freeze())
+    } else {
+        Err(BodyRecoveryError::DigestMismatch)
     }
 }
 

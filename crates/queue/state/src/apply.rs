@@ -147,9 +147,10 @@ impl Shard<'_> {
             let message = facts.message;
             self.drop_upload(message);
             // The first body wins over any later one with the same ID.
-            self.emit(match digest == facts.digest {
-                true => Effect::AlreadyQueued { message },
-                false => Effect::Conflict { message },
+            self.emit(if digest == facts.digest {
+                Effect::AlreadyQueued { message }
+            } else {
+                Effect::Conflict { message }
             });
             return;
         }
@@ -375,9 +376,10 @@ impl Shard<'_> {
 
     /// Retains a finished message's ID for deduplication, unless its dedupe window has passed.
     fn retain_for_dedupe(&mut self, id: Ulid, message: &Message, outcome: MessageOutcome) {
-        let kept_ms = match planted(Mutation::DedupeExpiresEarly) {
-            true => 2000,
-            false => DEDUPE_MS,
+        let kept_ms = if planted(Mutation::DedupeExpiresEarly) {
+            2000
+        } else {
+            DEDUPE_MS
         };
         let forget = message.appended.plus(kept_ms);
         if forget <= self.now {
@@ -1463,15 +1465,16 @@ impl Shard<'_> {
         let Some(message) = self.rows.messages().get(&report.message) else {
             return;
         };
-        let holds = match report.delayed {
-            true => report
+        let holds = if report.delayed {
+            report
                 .items
                 .iter()
-                .all(|item| self.is_delay_notice_due(item, report.message)),
-            false => report
+                .all(|item| self.is_delay_notice_due(item, report.message))
+        } else {
+            report
                 .items
                 .iter()
-                .all(|item| self.is_unreported(item, report.message)),
+                .all(|item| self.is_unreported(item, report.message))
         };
         // The DSN is stale if a former leader's entry or an admin action came first.
         let stale = !holds && !planted(Mutation::StaleReport);

@@ -305,12 +305,13 @@ impl Configuration {
         }
         documents += put.upserts.len();
         size_bytes += put.upserts.iter().map(Document::size_bytes).sum::<usize>();
-        match documents > DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
-            true => Err(PutRefusal::Full {
+        if documents > DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
+            Err(PutRefusal::Full {
                 documents,
                 bytes: size_bytes,
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

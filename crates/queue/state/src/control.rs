@@ -234,18 +234,15 @@ impl ControlState {
                 settled,
             } => self.place(*group, *version, voters, *leader, *settled),
             ControlCommand::PauseLeadership { node, pause: rest } => {
-                match self.nodes.contains_key(node) {
-                    true => {
-                        self.leadership_pauses.insert(*node, *rest);
-                        vec![ControlEffect::LeadershipPauseChanged { node: *node }]
-                    }
-                    false => {
-                        let reason = MembershipError::Unknown { node: *node };
-                        vec![ControlEffect::Refused {
-                            node: *node,
-                            reason,
-                        }]
-                    }
+                if self.nodes.contains_key(node) {
+                    self.leadership_pauses.insert(*node, *rest);
+                    vec![ControlEffect::LeadershipPauseChanged { node: *node }]
+                } else {
+                    let reason = MembershipError::Unknown { node: *node };
+                    vec![ControlEffect::Refused {
+                        node: *node,
+                        reason,
+                    }]
                 }
             }
             ControlCommand::ResumeLeadership { node } => {
@@ -396,9 +393,10 @@ impl ControlState {
             return Ok(ControlEffect::Leaving { node });
         }
         if !self.nodes.contains_key(&node) {
-            return match node > 0 && node <= self.highest_node {
-                true => Ok(ControlEffect::Gone { node }),
-                false => Err(MembershipError::Unknown { node }),
+            return if node > 0 && node <= self.highest_node {
+                Ok(ControlEffect::Gone { node })
+            } else {
+                Err(MembershipError::Unknown { node })
             };
         }
         self.check_can_leave(node)?;

@@ -1,19 +1,21 @@
-//! The replicated state machine: messages, items, lease sessions, due times; and the retry decision.
+//! The replicated state machine (messages, items, lease sessions and due times) and the retry
+//! logic.
 //!
 //! ```text
 //!          append                    lease (grant)
 //! (none) ─────────► Waiting{due} ─────────────► Leased{session, token}
 //!                     ▲  ▲ │ hold                │   │   │
 //!                     │  │ ▼                     │   │   │
-//!                     │  Held   session expires ─┘   │   │
-//!                     └────────── settle: deferred ──┘   │
+//!                     │  Held                    │   │   │
+//!                     ├────── session expires ───┘   │   │
+//!                     └────── settle: deferred ──────┘   │
 //!                                 settle: delivered ─────┴─► (none)
-//!                                 settle: failed ─► Settled ─ report ─► (none)
+//!                                 settle: failed ─► Settled ─ bounce ─► (none)
 //! ```
 //!
-//! [`apply()`] is total and deterministic and knows only facts: whatever depends on time, policy or chance was decided
-//! by the leader and stands in the [`Command`]. It has no clock, no random source and no I/O; a storage error is the
-//! business of whoever implements [`Rows`].
+//! [`apply()`] is total and deterministic. The leader decides everything that depends on time,
+//! policy or randomness, and writes the result into the [`Command`]. `apply` uses no clock, random
+//! source or I/O. The implementation of [`Rows`] must handle storage errors.
 
 mod apply;
 mod cluster_id;

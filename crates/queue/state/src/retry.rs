@@ -138,9 +138,10 @@ impl RetryPolicy {
             0 => self.first_delay_ms,
             _ => self.unreached_first_ms,
         };
-        let least = match history.ambiguous {
-            true => first.max(self.ambiguous_ms),
-            false => first,
+        let least = if history.ambiguous {
+            first.max(self.ambiguous_ms)
+        } else {
+            first
         };
         least.min(self.lifetime_ms / 2)
     }

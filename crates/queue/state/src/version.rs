@@ -63,9 +63,10 @@ impl MessageEnvelope {
         let more = |item: &ItemEnvelope| {
             item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty()
         };
-        match self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
-            true => BATCHED_DSNS,
-            false => 1,
+        if self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
+            BATCHED_DSNS
+        } else {
+            1
         }
     }
 }

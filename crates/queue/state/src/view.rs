@@ -280,15 +280,19 @@ fn unfinished_recipients(
     item: &Item,
     limit: usize,
 ) -> Vec<Arc<Recipient>> {
-    let read = match item.recipients_left == item.recipients {
-        true => limit,
-        false => item.recipients as usize,
+    let read = if item.recipients_left == item.recipients {
+        limit
+    } else {
+        item.recipients as usize
     };
     let all = recipients(rows, id, item, read).into_iter();
     let settled = item.state == ItemState::Settled;
-    let open = all.map(|(_, row)| row).filter(|row| match settled {
-        true => row.unreported_since.is_some(),
-        false => !row.is_ended(),
+    let open = all.map(|(_, row)| row).filter(|row| {
+        if settled {
+            row.unreported_since.is_some()
+        } else {
+            !row.is_ended()
+        }
     });
     open.take(limit).collect()
 }

@@ -6,13 +6,13 @@
 //! Suggested reading order:
 //!
 //! * `types`, `error`: the public types; `record`: the on-disk format
-//! * `batch`, `place`, `writer`: turning tasks into batches; `spare`, `segments`: segment files and
-//!   free space
+//! * `batch`, `placement`, `writer`: turning tasks into batches; `spare`, `segments`: segment files
+//!   and free space
 //! * `scan`, `replay`, `recover`, `open`: recovery at startup; `reader`: reading entries
 //! * `collected`: segments that the garbage collector fills with live bodies (bodies from a
-//!   snapshot are separate records in the main stream); `walk`: iterating over a possibly damaged
+//!   snapshot are separate records in the main stream); `cursor`: iterating over a possibly damaged
 //!   segment
-//! * `survey`: salvaging a log that does not open
+//! * `salvage`: salvaging a log that does not open
 //! * `disk`, `sim`: the real disk and a crash-simulating one
 
 mod batch;

@@ -215,9 +215,10 @@ fn build_writer(
             },
         );
     }
-    let (wake, woken) = match config.background {
-        true => Some(mpsc::sync_channel(1)).unzip(),
-        false => (None, None),
+    let (wake, woken) = if config.background {
+        Some(mpsc::sync_channel(1)).unzip()
+    } else {
+        (None, None)
     };
     let shared = Arc::new(SharedSegments {
         disk,

@@ -119,13 +119,14 @@ impl LogReader {
             segment, offset, ..
         } = location;
         // A read that races with recycling sees bytes of the segment that reuses the file.
-        match self.segments.0.has_segment(segment) {
-            true => ReadError::Corrupt {
+        if self.segments.0.has_segment(segment) {
+            ReadError::Corrupt {
                 segment,
                 offset,
                 what: detail,
-            },
-            false => ReadError::Recycled { segment },
+            }
+        } else {
+            ReadError::Recycled { segment }
         }
     }
 
@@ -133,13 +134,14 @@ impl LogReader {
         let Location {
             segment, offset, ..
         } = location;
-        match self.segments.0.has_segment(segment) {
-            true => ReadError::Io {
+        if self.segments.0.has_segment(segment) {
+            ReadError::Io {
                 segment,
                 offset,
                 source,
-            },
-            false => ReadError::Recycled { segment },
+            }
+        } else {
+            ReadError::Recycled { segment }
         }
     }
 }

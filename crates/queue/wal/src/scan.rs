@@ -126,9 +126,10 @@ impl<'a> ReadWindow<'a> {
         }
         let held = self.start..=self.start + self.buffer.len() as u64;
         if !(held.contains(&at) && held.contains(&(at + len as u64))) {
-            let mut read = match self.read_ahead_disabled {
-                false => self.fill(at, len.max(READ_AHEAD_BYTES)),
-                true => self.fill(at, len),
+            let mut read = if self.read_ahead_disabled {
+                self.fill(at, len)
+            } else {
+                self.fill(at, len.max(READ_AHEAD_BYTES))
             };
             if read.as_ref().is_err_and(is_unreadable) && !self.read_ahead_disabled {
                 self.read_ahead_disabled = true;

@@ -418,16 +418,22 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.apply_dir_change(|state| match state.names.contains_key(from) {
-            true => Ok(DirChange::Rename(from.to_owned(), to.to_owned())),
-            false => Err(io::ErrorKind::NotFound.into()),
+        self.apply_dir_change(|state| {
+            if state.names.contains_key(from) {
+                Ok(DirChange::Rename(from.to_owned(), to.to_owned()))
+            } else {
+                Err(io::ErrorKind::NotFound.into())
+            }
         })
     }
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
-        self.apply_dir_change(|state| match state.names.contains_key(path) {
-            true => Ok(DirChange::Unlink(path.to_owned())),
-            false => Err(io::ErrorKind::NotFound.into()),
+        self.apply_dir_change(|state| {
+            if state.names.contains_key(path) {
+                Ok(DirChange::Unlink(path.to_owned()))
+            } else {
+                Err(io::ErrorKind::NotFound.into())
+            }
         })
     }
 

@@ -63,9 +63,10 @@ pub(crate) async fn check(
     };
     let dead = hosts.iter().zip(&found).filter(|(_, at)| at.is_empty());
     let dead: Vec<MxHost> = dead.map(|(mx, _)| mx.clone()).collect();
-    let verdict = match dead.len() == hosts.len() {
-        true => Verdict::Fail,
-        false => Verdict::Warn,
+    let verdict = if dead.len() == hosts.len() {
+        Verdict::Fail
+    } else {
+        Verdict::Warn
     };
     let faults = comma_separated(dead.iter().map(|mx| describe_invalid_target(&mx.host)));
     if let Some(relay) = relay.filter(|relay| dead.iter().any(|mx| mx.host == *relay)) {
@@ -108,9 +109,10 @@ pub(crate) async fn check(
 
 /// Resolves an MX target. A null MX or an IP literal has no addresses.
 async fn resolve_mx_target(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
-    match host.is_empty() || host.parse::<IpAddr>().is_ok() {
-        true => Ok(Vec::new()),
-        false => addresses_of(resolver, host).await,
+    if host.is_empty() || host.parse::<IpAddr>().is_ok() {
+        Ok(Vec::new())
+    } else {
+        addresses_of(resolver, host).await
     }
 }
 

@@ -27,9 +27,10 @@ impl Record {
             name: name.to_owned(),
             kind: "TXT",
             value: String::from_utf8_lossy(text).into_owned(),
-            data: match strings.is_empty() {
-                true => quoted(b""),
-                false => strings.join(" "),
+            data: if strings.is_empty() {
+                quoted(b"")
+            } else {
+                strings.join(" ")
             },
         }
     }

@@ -74,9 +74,10 @@ pub(crate) async fn check(
             return builder.warn(found, "Name the relay's addresses with --address.");
         }
     };
-    let verdict = match not_allowed.is_empty() && !ours.is_empty() {
-        true => Verdict::Warn,
-        false => Verdict::Fail,
+    let verdict = if not_allowed.is_empty() && !ours.is_empty() {
+        Verdict::Warn
+    } else {
+        Verdict::Fail
     };
     let (text, dropped) = merge_records(resolver, &records, &not_allowed).await;
     let mut remedy = Vec::new();
@@ -115,9 +116,10 @@ fn missing_record_finding(
 ) -> Finding {
     let found = "there is no SPF record";
     if ours.is_empty() {
-        let remedy = match subject.indirect {
-            true => "Publish the record that the provider who sends the domain's mail asks for.",
-            false => "Name the relay's addresses with --address to see the record to publish.",
+        let remedy = if subject.indirect {
+            "Publish the record that the provider who sends the domain's mail asks for."
+        } else {
+            "Name the relay's addresses with --address to see the record to publish."
         };
         return builder.fail(found, remedy);
     }
@@ -157,10 +159,13 @@ async fn merge_records(
         let usable = join_all(terms.iter().map(|term| is_usable(resolver, term))).await;
         for (term, usable) in terms.into_iter().zip(usable) {
             let lower = term.to_ascii_lowercase();
-            let is_known = |other: &String| match lower.starts_with("exp=") {
-                // A modifier may appear only once (RFC 7208 section 6).
-                true => other.to_ascii_lowercase().starts_with("exp="),
-                false => other.eq_ignore_ascii_case(term),
+            let is_known = |other: &String| {
+                if lower.starts_with("exp=") {
+                    // A modifier may appear only once (RFC 7208 section 6).
+                    other.to_ascii_lowercase().starts_with("exp=")
+                } else {
+                    other.eq_ignore_ascii_case(term)
+                }
             };
             match (lower.as_str(), lower.strip_prefix("redirect=")) {
                 _ if !usable => dropped.push(term.to_owned()),

@@ -1,12 +1,12 @@
-//! Builds the files of a release, with no container engine. See `docs/releasing.md`.
+//! Builds the release artifacts without a container engine. See `docs/releasing.md`.
 //!
 //! ```text
-//! cargo run -p release -- all                        every file, in target/packages
-//! cargo run -p release -- image --out postroad.tar   only the image
+//! cargo run -p release -- all                       all artifacts, in target/packages
+//! cargo run -p release -- image --out postroad.tar  only the image
 //! ```
 //!
-//! An image is an OCI layout in a tar archive, which `ctr images import`, `podman load` and
-//! `skopeo copy oci-archive:FILE` read. The same files give the same bytes.
+//! An image is an OCI layout in a tar archive, readable by `ctr images import`, `podman load` and
+//! `skopeo copy oci-archive:FILE`. The output is reproducible: the same files give the same bytes.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -115,12 +115,13 @@ pub fn page() -> String {
     for source in SOURCES {
         for (kind, metrics) in source.types {
             for (name, labels, meaning) in *metrics {
-                let labels = labels
-                    .iter()
-                    .map(|(label, values)| match values.is_empty() {
-                        true => format!("`{label}`"),
-                        false => format!("`{label}`: {values}"),
-                    });
+                let labels = labels.iter().map(|(label, values)| {
+                    if values.is_empty() {
+                        format!("`{label}`")
+                    } else {
+                        format!("`{label}`: {values}")
+                    }
+                });
                 rows.push(vec![
                     format!("`{name}`"),
                     source.component.to_owned(),

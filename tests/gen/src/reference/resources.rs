@@ -111,12 +111,11 @@ fn append_field_rows(
     for (name, field) in schema["properties"].as_object().unwrap_or(&empty) {
         let mut derived = resolve(&derived["properties"][name], root);
         let items = &field["items"];
-        let (path, inner) = match items.is_object() {
-            true => {
-                derived = resolve(&derived["items"], root);
-                (format!("{path}.{name}[]"), items)
-            }
-            false => (format!("{path}.{name}"), field),
+        let (path, inner) = if items.is_object() {
+            derived = resolve(&derived["items"], root);
+            (format!("{path}.{name}[]"), items)
+        } else {
+            (format!("{path}.{name}"), field)
         };
         let needed = required.is_some_and(|all| all.iter().any(|one| one == name));
         let default = match &field["default"] {

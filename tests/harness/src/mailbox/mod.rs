@@ -1,10 +1,10 @@
-//! Scripted mailbox providers on loopback, and a name server that leads to their MX hosts. One thread serves them all, so a test
-//! that blocks does not delay what they write down.
+//! Scripted mailbox providers on loopback, and a name server that resolves to their MX hosts. They
+//! all run on one dedicated thread, so a blocking test does not delay their recording.
 //!
 //! ```text
 //! names.rs    the name server: MX and A records for any number of domains
 //! session.rs  one SMTP connection
-//! record.rs   what a provider saw, and the figures that follow from it
+//! record.rs   a provider's recorded activity, and derived statistics
 //! ```
 
 mod names;

@@ -475,9 +475,10 @@ spec: {limits: {connectionsPerSource: 1000}}
             // Committed entries are counted only once applied, so a single poll may miss the
             // latest.
             let summary = admin.admin().summary(10).await;
-            empty = match summary.is_ok_and(|s| s.messages == 0) {
-                true => empty + 1,
-                false => 0,
+            empty = if summary.is_ok_and(|s| s.messages == 0) {
+                empty + 1
+            } else {
+                0
             };
             if empty == EMPTY_POLLS {
                 return Ok(retried);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-use super::{Client, Cluster, Load, Sink, Spec, judge};
+use super::{Client, Cluster, Load, Sink, Spec, check_delivery};
 
 /// The node whose disk is corrupted.
 pub const DAMAGED_NODE: &str = "queue-2";
@@ -162,9 +162,10 @@ pub fn all_files(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => all.append(&mut all_files(&entry.path())?),
-            false => drop(all.insert(entry.path(), entry.metadata()?.len())),
+        if entry.file_type()?.is_dir() {
+            all.append(&mut all_files(&entry.path())?)
+        } else {
+            all.insert(entry.path(), entry.metadata()?.len());
         }
     }
     Ok(all)
@@ -176,9 +177,10 @@ pub fn copy_all(from: &Path, to: &Path) -> Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
-        match entry.file_type()?.is_dir() {
-            true => copy_all(&entry.path(), &to)?,
-            false => drop(std::fs::copy(entry.path(), to)?),
+        if entry.file_type()?.is_dir() {
+            copy_all(&entry.path(), &to)?
+        } else {
+            std::fs::copy(entry.path(), to)?;
         }
     }
     Ok(())

@@ -151,14 +151,15 @@ fn tally_message(
                     && copy.at <= k.at + SOCKET_LAG
                     && k.at.saturating_duration_since(copy.at) < SETTLE_TIME
             });
-            match excuse {
-                true => tally.redelivered += 1,
-                false => tally.unexplained.push(format!(
+            if excuse {
+                tally.redelivered += 1
+            } else {
+                tally.unexplained.push(format!(
                     "{id} ({ulid}): delivered {} times, first by {}, then {:?} later",
                     same.len(),
                     copy.ehlo_name,
                     same.last().map(|last| last.at - copy.at)
-                )),
+                ))
             }
         }
     }

@@ -1,19 +1,21 @@
-//! Real `postroad` processes, a client and a next hop of our own, and the judge between them.
+//! A harness with real `postroad` processes, a test client, a fake next hop, and a checker that
+//! compares what was sent with what arrived.
 //!
 //! ```text
-//! net.rs      free ports; what a node answers over HTTP
-//! node.rs     one process: its log file, kill -9, SIGTERM, peak of memory
-//! cluster.rs  queue, edge and delivery nodes on loopback with their own directories and certificates
-//! client.rs   sends messages with an id each, again until 250, and writes down what came of every attempt
-//! sink.rs     the next hop: keeps what it accepts, octet for octet
-//! judge.rs    compares the two: lost, damaged, delivered more than once and why
-//! partition.rs      cuts a queue node off from the others
-//! disk.rs     a small file system in a file
-//! records.rs  what stands where in a segment of the log
-//! damage.rs   a queue node whose disk is damaged: what its start comes to, what it mends
+//! net.rs        free ports and an HTTP client for a node's endpoints
+//! node.rs       one process: log file, kill -9, SIGTERM, peak memory
+//! cluster.rs    queue, edge and delivery nodes on loopback, with directories and certificates
+//! client.rs     sends messages with unique ids, retries until 250, and records every attempt
+//! sink.rs       the next hop, which stores accepted messages byte for byte
+//! judge.rs      finds lost, corrupted and duplicated messages, and the cause of duplicates
+//! partition.rs  partitions a queue node from its peers
+//! disk.rs       a small loop-mounted file system
+//! records.rs    locates records in a log segment
+//! damage.rs     startup outcome and repairs of a queue node with a corrupted disk
 //! ```
 //!
-//! Everything is taken away when the values are dropped, also by a panic; then the ends of the logs are printed.
+//! Dropping the values cleans everything up, including during a panic. A panic also prints the tail
+//! of each log.
 
 pub mod client;
 pub mod cluster;
@@ -34,8 +36,9 @@ pub use sink::{Sink, Verdict, VerdictFn};
 
 /// Returns `full` if `SIZE=full` is set. Otherwise returns `small`, which fits CI's time budget.
 pub fn size<T>(small: T, full: T) -> T {
-    match std::env::var("SIZE").is_ok_and(|size| size == "full") {
-        true => full,
-        false => small,
+    if std::env::var("SIZE").is_ok_and(|size| size == "full") {
+        full
+    } else {
+        small
     }
 }

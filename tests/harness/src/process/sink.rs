@@ -112,9 +112,10 @@ impl Sink {
         pause: Duration,
         stall: Option<String>,
     ) -> Result<Sink> {
-        let listener = match address.is_loopback() {
-            true => super::net::listen().await?,
-            false => TcpListener::bind((address, 0)).await?,
+        let listener = if address.is_loopback() {
+            super::net::listen().await?
+        } else {
+            TcpListener::bind((address, 0)).await?
         };
         let port = listener.local_addr()?.port();
         let shared = Arc::new(Shared {
@@ -249,9 +250,10 @@ async fn record_message(
         shared.lock().unidentified.push(text);
         return "250 2.0.0 strange\r\n";
     };
-    let results = match bytes.starts_with(b"Authentication-Results: ") {
-        true => first_field_len(&bytes),
-        false => 0,
+    let results = if bytes.starts_with(b"Authentication-Results: ") {
+        first_field_len(&bytes)
+    } else {
+        0
     };
     let trace = results..results + first_field_len(&bytes[results..]);
     let rest = bytes.get(trace.end..).unwrap_or_default();

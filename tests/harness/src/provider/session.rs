@@ -72,9 +72,10 @@ impl Session {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
-                let offered = match self.secured {
-                    true => "AUTH LOGIN XOAUTH2",
-                    false => "STARTTLS",
+                let offered = if self.secured {
+                    "AUTH LOGIN XOAUTH2"
+                } else {
+                    "STARTTLS"
                 };
                 reply_with(&format!(
                     "250-provider.example\r\n250-SIZE 157286400\r\n250-PIPELINING\r\n250-ENHANCEDSTATUSCODES\r\n\

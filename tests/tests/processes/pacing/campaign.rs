@@ -102,9 +102,10 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         let acked = attempts.iter().find(|one| one.outcome == Outcome::Acked);
         // A message may arrive before its client has read the 250.
         let waited = arrived[&id].saturating_duration_since(acked.unwrap().ended);
-        match killed.is_some_and(|killed| arrived[&id] > killed) {
-            true => after_the_kill.push(waited),
-            false => calm.push(waited),
+        if killed.is_some_and(|killed| arrived[&id] > killed) {
+            after_the_kill.push(waited)
+        } else {
+            calm.push(waited)
         }
     }
     println!(

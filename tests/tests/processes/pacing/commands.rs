@@ -66,12 +66,13 @@ async fn wait_for_explanation(cluster: &Cluster, subject: &str, matches: impl Fn
     let text = eventually(WAIT_TIMEOUT, async || {
         let output = cluster.postroad(&["why", subject]).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() && matches(&text) {
-            true => Ok(text),
-            false => Err(format!(
+        if output.status.success() && matches(&text) {
+            Ok(text)
+        } else {
+            Err(format!(
                 "postroad why {subject}: {}",
                 describe_output(&output)
-            )),
+            ))
         }
     })
     .await;
@@ -105,9 +106,10 @@ async fn wait_for_pause_metric(cluster: &Cluster, wanted: bool) {
                 && line.contains("kind=\"paused\"")
                 && line.ends_with("} 1")
         });
-        match shown == wanted {
-            true => Ok(()),
-            false => Err(format!("paused should be {wanted}: {series:#?}")),
+        if shown == wanted {
+            Ok(())
+        } else {
+            Err(format!("paused should be {wanted}: {series:#?}"))
         }
     })
     .await;

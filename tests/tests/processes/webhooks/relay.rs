@@ -98,9 +98,10 @@ impl Relay {
     pub async fn run(&self, line: &str) -> Result<String, String> {
         let args: Vec<&str> = line.split(' ').skip(1).collect();
         let output = self.cluster.postroad(&args).await.unwrap();
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(String::from_utf8(output.stderr).unwrap()),
+        if output.status.success() {
+            Ok(String::from_utf8(output.stdout).unwrap())
+        } else {
+            Err(String::from_utf8(output.stderr).unwrap())
         }
     }
 

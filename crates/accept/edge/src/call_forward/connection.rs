@@ -160,9 +160,10 @@ impl Connection {
             .await
             .and_then(require_success)?;
         let reply = self.command(&format!("RCPT TO:<{recipient}>")).await?;
-        match reply.closes_connection() {
-            true => require_success(reply),
-            false => Ok(reply),
+        if reply.closes_connection() {
+            require_success(reply)
+        } else {
+            Ok(reply)
         }
     }
 

@@ -327,9 +327,10 @@ impl SessionDriver {
         let (outcome_label, answer) = match outcome {
             AppendOutcome::Queued(id) => {
                 log.accepted(id, &commit, principal.as_deref(), seconds, &findings);
-                let reply = match priority == transaction.priority {
-                    true => Reply::queued_as(&id.to_string()),
-                    false => Reply::queued_with_lower_priority(&id.to_string()),
+                let reply = if priority == transaction.priority {
+                    Reply::queued_as(&id.to_string())
+                } else {
+                    Reply::queued_with_lower_priority(&id.to_string())
                 };
                 ("queued", Answer::Committed(reply))
             }

@@ -336,9 +336,10 @@ async fn dns_failure_does_not_reject_mail() {
         fixture
             .dns
             .set_txt(name, Answer::TempFail("SERVFAIL".into()));
-        let content = match name.contains("_domainkey") {
-            true => dkim_signed(CONTENT),
-            false => CONTENT.into(),
+        let content = if name.contains("_domainkey") {
+            dkim_signed(CONTENT)
+        } else {
+            CONTENT.into()
         };
         let stored = fixture
             .send_accepted(UNAUTHORIZED_IP, &[ENFORCE_MODE_RECIPIENT], &content)

@@ -1,12 +1,12 @@
-//! TLS client configurations for servers outside the relay, and the verifier of their certificates.
+//! TLS client configuration and certificate verification for servers outside the relay.
 //!
 //! ```text
-//! store.rs      trusted certificates: configured, built in, and the system's
-//! verifier.rs   checks a certificate against the trust stores or TLSA records
-//! signature.rs  checks that the server has the certificate's key
-//! rejection.rs  why a certificate was rejected, and what to do
+//! store.rs      trusted certificates: configured, built-in and system
+//! verifier.rs   verifies a certificate against the trust stores or TLSA records
+//! signature.rs  verifies that the server holds the certificate's private key
+//! rejection.rs  reasons for rejecting a certificate, with advice
 //! handshake.rs  describes and classifies failed handshakes
-//! cache.rs      one configuration for each set of CA bundles
+//! cache.rs      caches one configuration per set of CA bundles
 //! ```
 
 mod cache;

@@ -33,9 +33,10 @@ pub(super) fn trim_slots(sites: &mut [&mut Site], keys: &mut LimitStates, now: I
         {
             let excess = (key.load.granted_slots - key.load.silent_node_slots)
                 .saturating_sub(key.connection_slots());
-            kept = match key.pause_left(now) > LONG_PAUSE_THRESHOLD {
-                true => 0,
-                false => kept.min(site.granted_slots.saturating_sub(excess)),
+            kept = if key.pause_left(now) > LONG_PAUSE_THRESHOLD {
+                0
+            } else {
+                kept.min(site.granted_slots.saturating_sub(excess))
             };
         }
         if kept < site.granted_slots {

@@ -107,9 +107,10 @@ impl AdminClient {
         let _ = self.client.ready(CALL_TIMEOUT).await;
         let addresses = {
             let view = self.client.view();
-            match view.nodes().is_empty() {
-                true => self.client.inner.nodes.config.endpoints.clone(),
-                false => view.nodes().values().cloned().collect(),
+            if view.nodes().is_empty() {
+                self.client.inner.nodes.config.endpoints.clone()
+            } else {
+                view.nodes().values().cloned().collect()
             }
         };
         let calls = addresses.into_iter().map(|address| async move {

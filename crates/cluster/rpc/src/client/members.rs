@@ -72,10 +72,11 @@ fn redirect(answer: &ChangeMembersResponse) -> Option<&NotLeader> {
 }
 
 fn into_result(answer: ChangeMembersResponse) -> Result<String, CallError> {
-    match answer.refusal.is_empty() {
-        true => Ok(answer.done),
-        false => Err(CallError::Declined {
+    if answer.refusal.is_empty() {
+        Ok(answer.done)
+    } else {
+        Err(CallError::Declined {
             text: answer.refusal,
-        }),
+        })
     }
 }

@@ -108,14 +108,15 @@ impl AdminClient {
             .iter()
             .map(|one| one.destination.as_str())
             .collect();
-        let may_be_needed = |one: &RemovedDomain<'_>| match one.domain.starts_with('*') {
-            true => {
+        let may_be_needed = |one: &RemovedDomain<'_>| {
+            if one.domain.starts_with('*') {
                 one.signs
                     || destinations
                         .iter()
                         .any(|destination| one.matches_destination(destination))
+            } else {
+                one.signs || destinations.contains(one.domain)
             }
-            false => one.signs || destinations.contains(one.domain),
         };
         let mut open: Vec<usize> = (0..former.len())
             .filter(|n| summary.messages > 0 && may_be_needed(&former[*n]))
@@ -137,9 +138,10 @@ impl AdminClient {
                 needed[*n] = former[*n].is_needed_by(&item);
                 !needed[*n]
             });
-            match open.is_empty() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if open.is_empty() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         });
         scan.await?;

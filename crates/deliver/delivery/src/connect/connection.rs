@@ -318,9 +318,10 @@ impl Connection {
 
     async fn write(&mut self, bytes: Bytes) {
         // Reuse the session's buffer to avoid copying a small message.
-        match self.write_buffer.is_empty() && bytes.is_unique() {
-            true => self.write_buffer = BytesMut::from(bytes),
-            false => self.write_buffer.extend_from_slice(&bytes),
+        if self.write_buffer.is_empty() && bytes.is_unique() {
+            self.write_buffer = BytesMut::from(bytes)
+        } else {
+            self.write_buffer.extend_from_slice(&bytes)
         }
         if self.write_buffer.len() >= WRITE_BUFFER_BYTES {
             self.flush().await;
@@ -374,13 +375,15 @@ impl Connection {
             let (socket, read) = (&mut self.socket, &mut self.read_buffer);
             let step = poll_fn(|cx| {
                 let written = Pin::new(&mut *socket).poll_write(cx, &bytes);
-                let read_result = match reads {
-                    true => poll_read_buf(Pin::new(&mut *socket), cx, read),
-                    false => Poll::Pending,
+                let read_result = if reads {
+                    poll_read_buf(Pin::new(&mut *socket), cx, read)
+                } else {
+                    Poll::Pending
                 };
-                match written.is_pending() && read_result.is_pending() {
-                    true => Poll::Pending,
-                    false => Poll::Ready((written, read_result)),
+                if written.is_pending() && read_result.is_pending() {
+                    Poll::Pending
+                } else {
+                    Poll::Ready((written, read_result))
                 }
             });
             let (written, read_result) = step.await;

@@ -127,9 +127,10 @@ fn rewrite(rewriter: &mut Option<Box<Rewriter>>, chunk: &[u8], last: bool) -> By
         return Bytes::new();
     };
     let mut out = now.push(chunk);
-    match last {
-        true => out.extend(now.finish()),
-        false => *rewriter = Some(now),
+    if last {
+        out.extend(now.finish())
+    } else {
+        *rewriter = Some(now)
     }
     out.into()
 }

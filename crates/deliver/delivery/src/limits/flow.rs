@@ -221,9 +221,10 @@ impl Flow {
         if items > room / 2 || parked.woken_at.is_some_and(|at| now < at + after) {
             return Vec::new();
         }
-        parked.empty_wakes = match is_fed || parked.woken_at.is_none() {
-            true => 0,
-            false => (parked.empty_wakes + 1).min(WAKES_MAX.ilog2()),
+        parked.empty_wakes = if is_fed || parked.woken_at.is_none() {
+            0
+        } else {
+            (parked.empty_wakes + 1).min(WAKES_MAX.ilog2())
         };
         // Resuming a lane may bring one item or many, so estimate the items per lane from the
         // previous round.

@@ -246,11 +246,10 @@ impl Rules {
         let mut limits = Vec::new();
         limits.extend(known.and_then(|known| {
             let (name, path) = (&known.name, "spec.pacing.providers");
-            let field = match known.limits_declared {
-                true => format!("{path}[{name}].limits of the RelayCluster"),
-                false => format!(
-                    "the built-in limits of {name}; {path} of the RelayCluster replaces them"
-                ),
+            let field = if known.limits_declared {
+                format!("{path}[{name}].limits of the RelayCluster")
+            } else {
+                format!("the built-in limits of {name}; {path} of the RelayCluster replaces them")
             };
             limit(format!("provider {name}"), field, known.limits)
         }));

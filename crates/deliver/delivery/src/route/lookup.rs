@@ -58,9 +58,10 @@ impl SiteResolver {
         };
         let mut site = Site::new(hosts, &self.limits.rules().pacing);
         let port = self.configured.config.smtp_port;
-        let published = match is_secure {
-            true => tls_requirements::lookup_tlsa(&self.resolver, domain, &site.hosts, port).await,
-            false => Vec::new(),
+        let published = if is_secure {
+            tls_requirements::lookup_tlsa(&self.resolver, domain, &site.hosts, port).await
+        } else {
+            Vec::new()
         };
         // Policy fetches have their own permits, so that a slow policy host does not block MX
         // lookups.

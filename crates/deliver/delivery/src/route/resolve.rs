@@ -220,9 +220,12 @@ async fn resolve_mx_hosts(
     let is_own = |ip| own.matches(ip, port);
     let excluded = exclude_by_tls_policy(site, &mut found, is_own);
     let route = route::hops(domain, found, port, backup, truncated, is_own);
-    let mut route = route.map_err(|no| match excluded.contains(&no.text) {
-        true => RouteError::tls_policy_excludes_all(no.text),
-        false => no,
+    let mut route = route.map_err(|no| {
+        if excluded.contains(&no.text) {
+            RouteError::tls_policy_excludes_all(no.text)
+        } else {
+            no
+        }
     })?;
     for hop in &mut route.build_route {
         hop.demand(site.tls_requirement(&hop.host));

@@ -88,12 +88,13 @@ pub(crate) fn requirements_for_hosts(
     let demands: Vec<TlsRequirement> = each
         .map(|(mx, tlsa)| TlsRequirement::for_host(&mx.host, tlsa, policy))
         .collect();
-    match demands
+    if demands
         .iter()
         .all(|requirement| *requirement == TlsRequirement::Nothing)
     {
-        true => Vec::new(),
-        false => demands,
+        Vec::new()
+    } else {
+        demands
     }
 }
 
@@ -114,9 +115,10 @@ pub(crate) fn exclusion_reason(host: &str, requirement: &TlsRequirement) -> Opti
 
 /// Formats the error for a host that does not meet its TLS requirement because of `cause`.
 pub(crate) fn unmet_policy_message(requirement: &TlsRequirement, cause: &str) -> String {
-    match requirement.is_dane() {
-        true => format!("DANE forbids delivery to this host: {cause}"),
-        false => format!("the domain's MTA-STS policy forbids delivery to this host: {cause}"),
+    if requirement.is_dane() {
+        format!("DANE forbids delivery to this host: {cause}")
+    } else {
+        format!("the domain's MTA-STS policy forbids delivery to this host: {cause}")
     }
 }
 
@@ -128,12 +130,9 @@ pub(crate) fn record_policy_result(requirement: &TlsRequirement, is_met: bool) {
         _ if requirement.is_dane() => "dane",
         _ => "mta_sts",
     };
-    match is_met {
-        true => {
-            metrics::counter!("postroad_tls_policy_passed_total", "policy" => policy).increment(1)
-        }
-        false => {
-            metrics::counter!("postroad_tls_policy_failed_total", "policy" => policy).increment(1)
-        }
+    if is_met {
+        metrics::counter!("postroad_tls_policy_passed_total", "policy" => policy).increment(1)
+    } else {
+        metrics::counter!("postroad_tls_policy_failed_total", "policy" => policy).increment(1)
     }
 }

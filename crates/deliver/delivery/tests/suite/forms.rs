@@ -194,9 +194,10 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
         };
         let taken = remote.accepted().into_iter().find(is_it).expect(&case);
         let is_ours = from == "shop.example";
-        let after = match is_ours {
-            true => verify_signature(&taken, &key).await,
-            false => &taken.body[..],
+        let after = if is_ours {
+            verify_signature(&taken, &key).await
+        } else {
+            &taken.body[..]
         };
         let is_long = name == "lines";
         if sealed || text.is_ascii() || !is_ours && !is_long && utf8 {

@@ -25,9 +25,12 @@ async fn bad_hosts_then_good(
     action: Action,
 ) -> [FakeSmtpServer; 2] {
     let (last, names) = names.split_last().unwrap();
-    let script = move |at: &str, _: usize| match at == verb {
-        true => action.clone(),
-        false => Action::Normal,
+    let script = move |at: &str, _: usize| {
+        if at == verb {
+            action.clone()
+        } else {
+            Action::Normal
+        }
     };
     let bad = env.start_host(&names[0], script).await;
     for name in names {

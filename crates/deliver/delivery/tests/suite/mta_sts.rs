@@ -278,12 +278,13 @@ async fn no_policy_fetch_for_configured_targets_or_when_disabled() {
             .start_mx_host("a.test", |_, _| Action::Normal)
             .await;
         let mut config = env.config();
-        match is_declared {
-            true => env.base.load_manifests(
+        if is_declared {
+            env.base.load_manifests(
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: a}\n\
                  spec: {domain: a.test, inbound: {targets: [{host: mx.a.test, port: PORT}]}}\n",
-            ),
-            false => config.settings.as_mut().unwrap().mta_sts = MtaSts::Disabled,
+            )
+        } else {
+            config.settings.as_mut().unwrap().mta_sts = MtaSts::Disabled
         }
         let node = env.base.start_node(config).await;
         Clear("taken").check("a.test", &env.send("a.test").await, &remote);

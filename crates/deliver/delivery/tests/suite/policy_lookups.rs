@@ -138,9 +138,12 @@ async fn policy_applies_once_name_server_recovers() {
 #[tokio::test]
 async fn mail_is_deferred_where_only_the_validated_mx_lookup_fails() {
     let mut env = TlsPolicyEnv::new().await;
-    env.base.resolver = name_server(|question| match question.has_ad_flag {
-        true => ScriptedResponse::ServFail,
-        false => ScriptedResponse::NoRecords,
+    env.base.resolver = name_server(|question| {
+        if question.has_ad_flag {
+            ScriptedResponse::ServFail
+        } else {
+            ScriptedResponse::NoRecords
+        }
     })
     .await;
     let node = env.base.start_node(dane_config(&env)).await;

@@ -69,9 +69,12 @@ async fn setup_rejection_by_configured_target_defers() {
     ];
     for (verb, line, expected) in table {
         let mut env = declared().await;
-        let script = move |at: &str, _: usize| match at == verb {
-            true => reply_with(line),
-            false => Action::Normal,
+        let script = move |at: &str, _: usize| {
+            if at == verb {
+                reply_with(line)
+            } else {
+                Action::Normal
+            }
         };
         env.start_host("next.test", script).await;
         let node = env.start_node(env.config()).await;
@@ -224,9 +227,12 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
         let domain = format!("d{number}.test");
         let host = format!("mx.{domain}");
         env.set_mx(&domain, &[(1, &host)]);
-        let script = move |at: &str, _: usize| match at == verb {
-            true => reply_with(line),
-            false => Action::Normal,
+        let script = move |at: &str, _: usize| {
+            if at == verb {
+                reply_with(line)
+            } else {
+                Action::Normal
+            }
         };
         let both = [
             env.start_host(&host, script).await,

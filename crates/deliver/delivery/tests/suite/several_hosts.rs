@@ -19,9 +19,12 @@ async fn start_mx_hosts(
     let mut remotes = Vec::new();
     for (name, (verb, action)) in names.iter().zip(scripts) {
         let (verb, action) = (*verb, action.clone());
-        let script = move |at: &str, _| match at == verb {
-            true => action.clone(),
-            false => Action::Normal,
+        let script = move |at: &str, _| {
+            if at == verb {
+                action.clone()
+            } else {
+                Action::Normal
+            }
         };
         remotes.push(env.start_host(name, script).await);
     }
@@ -186,9 +189,12 @@ async fn message_reply_applies_to_all_addresses_of_a_host() {
     .enumerate()
     {
         let case = format!("{verb} {action:?}");
-        let script = move |at: &str, _: usize| match at == verb {
-            true => action.clone(),
-            false => Action::Normal,
+        let script = move |at: &str, _: usize| {
+            if at == verb {
+                action.clone()
+            } else {
+                Action::Normal
+            }
         };
         let (domain, alone) = (format!("d{number}.test"), format!("alone{number}.test"));
         env.set_mx(
@@ -240,9 +246,12 @@ async fn unreachable_address_fails_over_within_host() {
         let domain = format!("d{number}.test");
         let host = format!("mx0.{domain}");
         env.set_mx(&domain, &[(1, &host)]);
-        let script = move |at: &str, _: usize| match at == verb {
-            true => action.clone(),
-            false => Action::Normal,
+        let script = move |at: &str, _: usize| {
+            if at == verb {
+                action.clone()
+            } else {
+                Action::Normal
+            }
         };
         let bad = env.start_host(&host, script).await;
         let good = env.start_host(&host, |_, _| Action::Normal).await;

@@ -43,9 +43,10 @@ spec: {delivery: {onlyTo: [ok.test, ann@d.test]REDIRECT}}
 ";
     for redirects in [false, true] {
         let mut env = TestEnv::new().await;
-        let redirect = match redirects {
-            true => ", redirectTo: qa@ok.test",
-            false => "",
+        let redirect = if redirects {
+            ", redirectTo: qa@ok.test"
+        } else {
+            ""
         };
         env.load_manifests(&cluster.replace("REDIRECT", redirect));
         let good = |_: &str, _: usize| Action::Normal;

@@ -60,9 +60,10 @@ async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
                 move |verb, nth| {
                     // To fail after the handshake, act on the second EHLO, since the first one is sent
                     // in plaintext.
-                    match verb == at && nth == usize::from(second) {
-                        true => action.clone(),
-                        false => Action::Normal,
+                    if verb == at && nth == usize::from(second) {
+                        action.clone()
+                    } else {
+                        Action::Normal
                     }
                 },
             )

@@ -20,9 +20,12 @@ fn summaries(results: &[RecipientResult]) -> Vec<String> {
 /// Returns a script that replies with `line` to the given RCPT commands, counted across
 /// transactions, and accepts everything else.
 fn reject_rcpts(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
-    move |verb, nth| match verb == "RCPT" && numbers.contains(&nth) {
-        true => reply_with(line),
-        false => Action::Normal,
+    move |verb, nth| {
+        if verb == "RCPT" && numbers.contains(&nth) {
+            reply_with(line)
+        } else {
+            Action::Normal
+        }
     }
 }
 

@@ -125,9 +125,10 @@ fn only_poison_events_become_dead_letters() {
     for noise in [0.0, 0.3] {
         let mut rng = StdRng::seed_from_u64(1);
         let run = run(500, |batch, _| {
-            match batch.iter().any(|index| poison.contains(index)) {
-                true => Refused,
-                false => fail_if(rng.random_bool(noise), Unavailable),
+            if batch.iter().any(|index| poison.contains(index)) {
+                Refused
+            } else {
+                fail_if(rng.random_bool(noise), Unavailable)
             }
         });
         assert_eq!(run.dead_letters, poison);

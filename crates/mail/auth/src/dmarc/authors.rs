@@ -69,9 +69,10 @@ impl AuthorDomains {
         if self.domains.iter().any(|known| known == domain) {
             return;
         }
-        match self.domains.len() < AUTHOR_DOMAINS_MAX {
-            true => self.domains.push(domain.to_owned()),
-            false => self.too_many = true,
+        if self.domains.len() < AUTHOR_DOMAINS_MAX {
+            self.domains.push(domain.to_owned())
+        } else {
+            self.too_many = true
         }
     }
 

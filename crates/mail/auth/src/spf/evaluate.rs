@@ -241,9 +241,10 @@ impl<'a> Evaluation<'a> {
     fn count_void_lookup<T>(&mut self, answer: Answer<T>) -> Result<Vec<T>, SpfError> {
         let records = records_or_error(answer)?;
         self.spf.void_lookups += u32::from(records.is_empty());
-        match self.spf.void_lookups > VOID_LOOKUPS_MAX {
-            true => Err(SpfError::TooManyVoidLookups),
-            false => Ok(records),
+        if self.spf.void_lookups > VOID_LOOKUPS_MAX {
+            Err(SpfError::TooManyVoidLookups)
+        } else {
+            Ok(records)
         }
     }
 }

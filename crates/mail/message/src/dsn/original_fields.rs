@@ -49,8 +49,9 @@ fn reusable_subject(subject: &str) -> Option<String> {
         }
         text.push_str(" ...");
     }
-    match text.is_ascii() {
-        true => Some(text),
-        false => (!is_encoded).then(|| seven_bit::encoded_words(&text)),
+    if text.is_ascii() {
+        Some(text)
+    } else {
+        (!is_encoded).then(|| seven_bit::encoded_words(&text))
     }
 }

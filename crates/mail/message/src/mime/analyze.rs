@@ -267,9 +267,12 @@ impl Visitor for PlanBuilder {
         let measure = std::mem::take(&mut self.stats);
         let eight_bit = measure.scan.eight_bit();
         let must_convert = !measure.scan.is_acceptable(self.support.eight_bit);
-        let encode = |charset| match measure.is_shorter_in_base64() {
-            true => Action::Base64(charset),
-            false => Action::QuotedPrintable(charset),
+        let encode = |charset| {
+            if measure.is_shorter_in_base64() {
+                Action::Base64(charset)
+            } else {
+                Action::QuotedPrintable(charset)
+            }
         };
         let has_refused_bytes = eight_bit && !self.support.eight_bit;
         let body = std::mem::replace(&mut self.body, Body::Beside);

@@ -1,29 +1,30 @@
-//! Makes a message such that every next hop takes it and every reader shows it as it was written: seven bits, and lines of at most
-//! 998 octets (RFC 5321 section 4.5.3.1.6, RFC 6152).
+//! Converts a message to 7-bit content with lines of at most 998 bytes (RFC 5321 section 4.5.3.1.6,
+//! RFC 6152). Every next hop accepts the result, and mail clients display it like the original.
 //!
-//! The encoding of a part stands before it, so a message is read twice, in pieces of any size, and never held as a whole:
+//! A part's encoding is declared before its content, so conversion takes two passes. Both read
+//! chunks of any size and never buffer the whole message.
 //!
 //! ```text
-//! Look       is there anything that a next hop may not take? Nearly all mail ends here, at the speed of memory
-//! Survey     first reading: what each part needs                  ──► Plan
-//! Rewriter   second reading, with the plan: the message as it is sent
+//! ContentScan  fast check for content that a next hop may reject; nearly all mail stops here
+//! Analyzer     first pass: determines what each part needs, and returns a ConversionPlan
+//! Rewriter     second pass: applies the plan and writes the outgoing message
 //!
-//! parser.rs    the MIME tree as a stream of events; both readings see the same ones
-//! entity.rs  what the header block of a part says of it
-//! parts.rs   the parts of a message that is in memory, for inspection
-//! encode.rs  quoted-printable and base64
-//! header.rs  header blocks: which fields change
-//! field/     fields: encoded words (RFC 2047), parameters (RFC 2231), addresses
+//! parser.rs    emits the MIME tree as events; both passes see the same events
+//! entity.rs    classifies a part from its header block
+//! parts.rs     the parts of an in-memory message, for inspection
+//! encode.rs    quoted-printable and base64
+//! header.rs    decides which fields of a header block change
+//! field/       converts fields: encoded words (RFC 2047), parameters (RFC 2231), addresses
 //! ```
 //!
-//! **Invariant:** what somebody signed or encrypted passes octet for octet, with all that is in it.
+//! **Invariant:** signed or encrypted content, including nested parts, passes byte for byte.
 //!
-//! **Invariant:** time and memory are linear in the message, and the result is at most
-//! [`converted_bytes_max`] long.
+//! **Invariant:** time and memory are linear in the message size, and the output is at most
+//! [`converted_bytes_max`] bytes long.
 //!
-//! A message beyond the limits below, or one that two readers could understand in two ways, gets an empty plan: it is sent as it is.
-//! Only for a next hop that takes no 8-bit bytes is its body encoded as one text
-//! ([`Analyzer::for_next_hop`]).
+//! A message that exceeds the limits below, or that parsers could interpret differently, gets an
+//! empty plan and is sent unchanged. The exception is a next hop without 8-bit support, for which
+//! the body is encoded as a single text ([`Analyzer::for_next_hop`]).
 
 mod analyze;
 mod encode;

@@ -171,9 +171,10 @@ impl MimeParser {
         // If the line may not be a field, consume only enough to decide, and never stop inside a
         // line ending.
         let crs = input.iter().take_while(|b| **b == b'\r').count();
-        let room = match line < LOOKAHEAD_BYTES_MAX || !self.is_header_line() {
-            true => LOOKAHEAD_BYTES_MAX.saturating_sub(line).max(crs + 1),
-            false => input.len(),
+        let room = if line < LOOKAHEAD_BYTES_MAX || !self.is_header_line() {
+            LOOKAHEAD_BYTES_MAX.saturating_sub(line).max(crs + 1)
+        } else {
+            input.len()
         };
         let near = &input[..input.len().min(room)];
         let end = memchr(b'\n', near).map(|end| end + 1);

@@ -60,9 +60,10 @@ impl Conversation<'_> {
             Step::Body(at) => Step::Body(at + BODY_PACKET_BYTES_MAX),
             _ => return self.next_step_kind(),
         };
-        match self.exists(next) {
-            true => next,
-            false => self.next_step_kind(),
+        if self.exists(next) {
+            next
+        } else {
+            self.next_step_kind()
         }
     }
 

@@ -81,9 +81,10 @@ impl Session {
             let pieces = std::mem::take(&mut held.pieces);
             self.send_chunk(size, pieces);
         }
-        match last {
-            true => self.await_chunks(),
-            false => self.ask_content(),
+        if last {
+            self.await_chunks()
+        } else {
+            self.ask_content()
         }
     }
 

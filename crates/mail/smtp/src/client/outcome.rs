@@ -29,9 +29,10 @@ impl Verdict {
     /// Returns the verdict for a rejection. A 5xx reply about the message fails permanently
     /// (RFC 5321 4.2.1), and every other rejection is retried.
     fn from_rejection(reply: &Reply, scope: FailureScope) -> Verdict {
-        match reply.is_permanent() && scope == FailureScope::Message {
-            true => Verdict::Failed,
-            false => Verdict::Deferred,
+        if reply.is_permanent() && scope == FailureScope::Message {
+            Verdict::Failed
+        } else {
+            Verdict::Deferred
         }
     }
 
@@ -56,9 +57,10 @@ impl Verdict {
 impl Failure {
     /// Builds a failure by classifying the next hop's reply.
     pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
-        let scope = match reply.is_success() {
-            true => FailureScope::Session,
-            false => FailureScope::classify(&reply, stage, hop),
+        let scope = if reply.is_success() {
+            FailureScope::Session
+        } else {
+            FailureScope::classify(&reply, stage, hop)
         };
         Failure::with_scope(reply, stage, scope)
     }

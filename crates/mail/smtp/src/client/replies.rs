@@ -114,13 +114,14 @@ impl Session {
             return self.pending.push_back(Output::StartTls);
         }
         // RFC 3207 section 4: the client decides whether to continue without TLS.
-        match self.required_tls_missing() {
-            true => self.end(Failure {
+        if self.required_tls_missing() {
+            self.end(Failure {
                 verdict: Verdict::Deferred,
                 enhanced: report::NO_TLS,
                 ..self.failure_from_reply(reply, Stage::StartTls)
-            }),
-            false => self.log_in(),
+            })
+        } else {
+            self.log_in()
         }
     }
 
@@ -236,9 +237,10 @@ impl Session {
             self.commands.clear();
             self.needs_reset = matches!(step, Step::Rcpt(_));
         }
-        match self.commands.is_empty() {
-            true => self.finish(),
-            false => self.send_commands(),
+        if self.commands.is_empty() {
+            self.finish()
+        } else {
+            self.send_commands()
         }
     }
 }

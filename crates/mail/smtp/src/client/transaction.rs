@@ -109,9 +109,10 @@ impl Session {
         self.commands.push_back(Step::Mail);
         self.commands
             .extend((0..current.results.len()).map(Step::Rcpt));
-        match self.uses_chunks() {
-            true => current.chunks = Some(ChunkBuffer::default()),
-            false => self.commands.push_back(Step::Data),
+        if self.uses_chunks() {
+            current.chunks = Some(ChunkBuffer::default())
+        } else {
+            self.commands.push_back(Step::Data)
         }
         current.accepted.reserve(current.results.len());
         self.current = Some(current);
@@ -198,9 +199,10 @@ impl Session {
             eight_bit: self.extensions.eight_bit && transaction.envelope.eight_bit,
             smtputf8: self.extensions.smtputf8
                 && (transaction.envelope.smtputf8 || has_utf8_address(transaction)),
-            dsn: match self.extensions.dsn {
-                true => transaction.envelope.dsn.clone(),
-                false => MessageDsn::default(),
+            dsn: if self.extensions.dsn {
+                transaction.envelope.dsn.clone()
+            } else {
+                MessageDsn::default()
             },
             // Priority applies only to this relay's queue and is not forwarded.
             priority: None,
@@ -255,14 +257,15 @@ impl Session {
             return;
         };
         current.final_dot_sent = true;
-        match self.config.lmtp {
-            true => self.expected.extend(
+        if self.config.lmtp {
+            self.expected.extend(
                 current
                     .accepted
                     .iter()
                     .map(|number| Step::FinalDotFor(*number)),
-            ),
-            false => self.expected.push_back(Step::FinalDot),
+            )
+        } else {
+            self.expected.push_back(Step::FinalDot)
         }
         match &mut current.chunks {
             Some(held) => held.write_last(&mut self.output),

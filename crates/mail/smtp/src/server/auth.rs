@@ -1,13 +1,13 @@
-//! Logins (RFC 4954): the AUTH command, and the lines that follow it.
+//! The AUTH command and the exchange that follows it (RFC 4954).
 //!
 //! ```text
-//! Command ── AUTH ──► Asking ── accepted, refused ──► Command
-//!                      ▲   │ a challenge: 334
+//! Command ── AUTH ──► AwaitingDecision ── accepted, refused ──► Command
+//!                      ▲   │ challenge: 334
 //!             response │   ▼
-//!                    LoggingIn ── "*", too slow ──► Command, Closed
+//!                    LoggingIn ── "*", timeout ──► Command, Closed
 //! ```
 //!
-//! **Invariant:** what a client sends to log in stands in no log: a refusal names the mechanism only.
+//! **Invariant:** a client's credentials are never logged. A refusal names only the mechanism.
 
 use std::fmt;
 
@@ -54,9 +54,10 @@ impl Session {
     pub(super) fn mechanisms(&self) -> &[Mechanism] {
         let in_clear =
             self.config.auth.allow_plaintext && self.config.starttls != StartTls::Required;
-        match self.tls || in_clear {
-            true => &self.config.auth.mechanisms,
-            false => &[],
+        if self.tls || in_clear {
+            &self.config.auth.mechanisms
+        } else {
+            &[]
         }
     }
 
@@ -65,9 +66,10 @@ impl Session {
         let verb = self.input.get(..5).unwrap_or_default();
         let is_login =
             matches!(self.state, ServerState::LoggingIn(_)) || verb.eq_ignore_ascii_case(b"AUTH ");
-        match is_login {
-            true => limits::AUTH_LINE_BYTES_MAX,
-            false => limits::COMMAND_LINE_BYTES_MAX,
+        if is_login {
+            limits::AUTH_LINE_BYTES_MAX
+        } else {
+            limits::COMMAND_LINE_BYTES_MAX
         }
     }
 
@@ -77,9 +79,10 @@ impl Session {
             return None;
         }
         let tls_first = self.mechanisms().is_empty() && self.config.starttls != StartTls::Off;
-        Some(match tls_first && !self.tls {
-            true => Reply::starttls_required(),
-            false => Reply::auth_required(),
+        Some(if tls_first && !self.tls {
+            Reply::starttls_required()
+        } else {
+            Reply::auth_required()
         })
     }
 

@@ -98,23 +98,22 @@ impl Session {
             Some(mark) => format!("{name} {}", mark.as_str()),
             None => name.clone(),
         };
-        let reply = match extended {
-            true => {
-                let starttls = self.config.starttls != StartTls::Off && !self.tls;
-                let size = self.config.message_bytes_max;
-                let withheld = &self.config.disabled_extensions;
-                let mechanisms = self.mechanisms();
-                extension::build_ehlo_reply(
-                    &self.config.host,
-                    &greeted,
-                    size,
-                    starttls,
-                    mechanisms,
-                    self.is_trusted(),
-                    withheld,
-                )
-            }
-            false => Reply::new(250, None, format!("{} greets {greeted}", self.config.host)),
+        let reply = if extended {
+            let starttls = self.config.starttls != StartTls::Off && !self.tls;
+            let size = self.config.message_bytes_max;
+            let withheld = &self.config.disabled_extensions;
+            let mechanisms = self.mechanisms();
+            extension::build_ehlo_reply(
+                &self.config.host,
+                &greeted,
+                size,
+                starttls,
+                mechanisms,
+                self.is_trusted(),
+                withheld,
+            )
+        } else {
+            Reply::new(250, None, format!("{} greets {greeted}", self.config.host))
         };
         self.hello = Some(Hello { name, extended });
         self.reply_to_idle_command(reply);

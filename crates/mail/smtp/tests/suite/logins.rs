@@ -57,9 +57,10 @@ fn decide(login: Login, verifier: &Verifier) -> server::Answer {
         Login::Proven { proven, .. } => proven.is_some(),
         Login::Token { token, .. } => token.expose() == SECRET,
     };
-    match good {
-        true => server::Answer::Accept,
-        false => server::Answer::Refuse(Reply::auth_failed()),
+    if good {
+        server::Answer::Accept
+    } else {
+        server::Answer::Refuse(Reply::auth_failed())
     }
 }
 

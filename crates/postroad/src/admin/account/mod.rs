@@ -1,10 +1,10 @@
-//! `postroad account`: the accounts of a directory of resources, with which applications log in.
+//! `postroad account`: manages the accounts that applications log in with, in a resource directory.
 //!
 //! ```text
-//! client_settings.rs      what an application is told
-//! text.rs       an account as a text, and changes of it
-//! directory.rs  the files, read and written
-//! rollout.rs     whether running nodes use a change
+//! client_settings.rs  formats the SMTP settings for an application
+//! text.rs             generates and edits an account's YAML
+//! directory.rs        reads and writes the files
+//! rollout.rs          checks whether running nodes have applied a change
 //! ```
 
 mod client_settings;
@@ -58,9 +58,10 @@ fn account_key(namespace: &str, name: &str) -> DocumentKey {
 
 /// Returns the new password, and whether it was generated and so must be printed.
 fn new_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
-    match from_stdin {
-        true => Ok((password::from_stdin()?, false)),
-        false => Ok((password::generate(), true)),
+    if from_stdin {
+        Ok((password::from_stdin()?, false))
+    } else {
+        Ok((password::generate(), true))
     }
 }
 
@@ -338,12 +339,13 @@ async fn set_suspended(account: &AccountNamed, suspended: bool) -> Result<(), Fa
     let directory = Directory::lock(&account.files)?;
     let key = account_key(&account.namespace, &account.name);
     let before = directory.account(&key)?;
-    let (state, description) = match suspended {
-        true => (
+    let (state, description) = if suspended {
+        (
             "Suspended",
             "is suspended: its logins are refused, and what it sent is delivered",
-        ),
-        false => ("Active", "may log in"),
+        )
+    } else {
+        ("Active", "may log in")
     };
     if before.suspended != suspended {
         let wanted = AccountBody {

@@ -89,10 +89,9 @@ pub fn with_state(text: &str, state: &str) -> Option<String> {
     let spec = lines().position(|line| line.trim_end() == "spec:")?;
     let first = lines().nth(spec + 1)?;
     let new = format!("{}state: {state}\n{first}", indent(first));
-    let changed = lines().enumerate().map(|(n, line)| match n == spec + 1 {
-        true => new.as_str(),
-        false => line,
-    });
+    let changed = lines()
+        .enumerate()
+        .map(|(n, line)| if n == spec + 1 { new.as_str() } else { line });
     Some(changed.collect())
 }
 

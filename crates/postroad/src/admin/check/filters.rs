@@ -30,9 +30,10 @@ pub fn milter_json(milter: &MilterSettings) -> Value {
 
 pub fn describe_block_list(list: &BlockListSettings) -> String {
     let answers: Vec<String> = list.answers.iter().map(ToString::to_string).collect();
-    let with = match answers.is_empty() {
-        true => String::new(),
-        false => format!(" with {}", answers.join(", ")),
+    let with = if answers.is_empty() {
+        String::new()
+    } else {
+        format!(" with {}", answers.join(", "))
     };
     let outcome = match list.action {
         BlockListAction::Reject => "refused",

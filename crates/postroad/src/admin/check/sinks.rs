@@ -9,13 +9,15 @@ fn kinds(sink: &Sink) -> Vec<&'static str> {
 
 /// Describes an EventSink as text.
 pub fn describe_sink(sink: &Sink) -> String {
-    let kinds = match sink.kinds.is_empty() {
-        true => "all".to_owned(),
-        false => kinds(sink).join(", "),
+    let kinds = if sink.kinds.is_empty() {
+        "all".to_owned()
+    } else {
+        kinds(sink).join(", ")
     };
-    let mut tenants = match sink.all_tenants {
-        true => "all tenants".to_owned(),
-        false => format!("tenant {}", sink.namespace),
+    let mut tenants = if sink.all_tenants {
+        "all tenants".to_owned()
+    } else {
+        format!("tenant {}", sink.namespace)
     };
     if !sink.classes.is_empty() {
         tenants += &format!(" (class {})", sink.classes.join(", "));

@@ -209,9 +209,10 @@ fn cluster(catalog: &Catalog) -> Vec<String> {
         .iter()
         .map(ToString::to_string)
         .collect();
-    let resolvers = match resolvers.is_empty() {
-        true => "the system's".to_owned(),
-        false => resolvers.join(", "),
+    let resolvers = if resolvers.is_empty() {
+        "the system's".to_owned()
+    } else {
+        resolvers.join(", ")
     };
     let name = match catalog.hostname() {
         Some(name) => format!("the relay is called {name}"),

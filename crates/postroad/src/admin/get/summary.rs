@@ -114,10 +114,11 @@ fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
     }
     let inbound = body.inbound.as_ref().map(|inbound| {
         let targets: Vec<String> = inbound.targets.iter().map(target).collect();
-        let route = match targets.is_empty() {
-            true => "by MX".to_owned(),
-            false => targets.join(", "),
-        };
+        let route = if targets.is_empty() {
+"by MX".to_owned()
+} else {
+targets.join(", ")
+};
         let known = recipients(inbound.recipients.as_ref());
         let verification = Verification::from_number(inbound.verification);
         let verified = match verification {
@@ -129,15 +130,17 @@ fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
         json!({ "class": inbound.class, "targets": targets, "recipients": known.1, "verification": verification })
     });
     let outbound = body.outbound.as_ref().map(|outbound| {
-        let networks = match outbound.networks.is_empty() {
-            true => "no networks, so only accounts may send".to_owned(),
-            false => outbound.networks.join(" "),
-        };
+        let networks = if outbound.networks.is_empty() {
+"no networks, so only accounts may send".to_owned()
+} else {
+outbound.networks.join(" ")
+};
         let smart_hosts: Vec<String> = outbound.smart_hosts.iter().map(smart_host).collect();
-        let by = match smart_hosts.is_empty() {
-            true => String::new(),
-            false => format!(", by {}", smart_hosts.join(" or ")),
-        };
+        let by = if smart_hosts.is_empty() {
+String::new()
+} else {
+format!(", by {}", smart_hosts.join(" or "))
+};
         summary.push(format!(
             "out: {networks}, {}, class {}{by}",
             signing_status(outbound, has_key),
@@ -279,9 +282,10 @@ fn cluster(body: ClusterBody) -> Value {
         0 => "no notice of a delay".to_owned(),
         hours => format!("notice of a delay after {hours} h"),
     };
-    let resolvers = match body.resolvers.is_empty() {
-        true => "the system's name servers".to_owned(),
-        false => format!("name servers {}", body.resolvers.join(", ")),
+    let resolvers = if body.resolvers.is_empty() {
+        "the system's name servers".to_owned()
+    } else {
+        format!("name servers {}", body.resolvers.join(", "))
     };
     let name = match body.hostname.as_str() {
         "" => "without a hostname".to_owned(),

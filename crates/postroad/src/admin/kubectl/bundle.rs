@@ -189,10 +189,11 @@ async fn run_plugin_command(
     }
     let output = command.output().await.map_err(Failure::failed)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    match output.stdout.is_empty() {
-        true => Err(Failure::failed(
+    if output.stdout.is_empty() {
+        Err(Failure::failed(
             stderr.trim().trim_start_matches("postroad: "),
-        )),
-        false => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        ))
+    } else {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }

@@ -185,9 +185,10 @@ pub fn classify_kubectl_error(stderr: &[u8]) -> Failure {
         .unwrap_or("it ended without a message");
     let text = format!("kubectl: {}", sanitize(last));
     let signs = ["Unable to connect", "The connection to", "lost connection"];
-    match signs.iter().any(|sign| last.contains(sign)) {
-        true => Failure::Unreachable(text),
-        false => Failure::Failed(text),
+    if signs.iter().any(|sign| last.contains(sign)) {
+        Failure::Unreachable(text)
+    } else {
+        Failure::Failed(text)
     }
 }
 
@@ -203,9 +204,10 @@ pub fn with_advice(failure: Failure, advice: &str) -> Failure {
 
 async fn output(command: &mut Command) -> Result<String, Failure> {
     let output = command.output().await.map_err(cannot_start)?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(classify_kubectl_error(&output.stderr)),
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(classify_kubectl_error(&output.stderr))
     }
 }
 

@@ -1,11 +1,13 @@
-//! The kubectl plugin: under the name `kubectl-postroad`, commands that call the queue go through the operator's gateway.
+//! The kubectl plugin. When the program runs as `kubectl-postroad`, commands reach the queue
+//! through the operator's gateway.
 //!
 //! ```text
-//! cluster.rs  runs kubectl: the kubeconfig, the relay, the operator's pods
-//! token.rs    the user's token
+//! cluster.rs  runs kubectl to find the kubeconfig, the relay and the operator's pods
+//! token.rs    obtains the user's token
 //! tunnel.rs   the port-forward
-//! renewal.rs  renews both while the console runs
-//! bundle.rs   an archive for a bug report; redact.rs removes addresses and keys from it
+//! renewal.rs  renews the token and the port-forward while the console runs
+//! bundle.rs   builds a support bundle
+//! redact.rs   removes addresses and keys from the bundle
 //! ```
 
 use std::path::Path;

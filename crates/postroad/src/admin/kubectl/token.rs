@@ -96,9 +96,10 @@ async fn run_credential_plugin(
             "the kubeconfig's credential plugin {program} failed: {reason}; check that kubectl itself can log in"
         ))
     };
-    let mut command = match program.contains('/') {
-        true => Command::new(resolve_kubeconfig_path(cluster, program)),
-        false => Command::new(program),
+    let mut command = if program.contains('/') {
+        Command::new(resolve_kubeconfig_path(cluster, program))
+    } else {
+        Command::new(program)
     };
     command.args(array(&plugin["args"]).iter().filter_map(Value::as_str));
     let variables = array(&plugin["env"]).iter();

@@ -155,9 +155,10 @@ fn recipient_line(recipient: &ShownRecipient) -> String {
                 code => format!("{code} "),
             };
             // A next hop's own enhanced code is already part of its text.
-            let enhanced = match result.text.starts_with(&result.enhanced) {
-                true => String::new(),
-                false => format!("{} ", result.enhanced),
+            let enhanced = if result.text.starts_with(&result.enhanced) {
+                String::new()
+            } else {
+                format!("{} ", result.enhanced)
             };
             let by = match result.remote_host.as_str() {
                 "" => String::new(),

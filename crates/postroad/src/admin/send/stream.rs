@@ -38,9 +38,10 @@ impl TlsSettings {
         let host = host.trim_matches(['[', ']']).to_owned();
         Ok(TlsSettings {
             name: ServerName::try_from(host).unwrap_or_else(|_| peer.ip().into()),
-            config: match ca.is_none() && peer.ip().to_canonical().is_loopback() {
-                true => clients.unverified,
-                false => clients.verified,
+            config: if ca.is_none() && peer.ip().to_canonical().is_loopback() {
+                clients.unverified
+            } else {
+                clients.verified
             },
         })
     }

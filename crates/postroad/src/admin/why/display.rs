@@ -74,9 +74,10 @@ pub fn suppression_json(entry: &Entry) -> Value {
 fn provider(finding: &DelayFinding) -> String {
     let names = finding.providers.join(", ");
     let names = or_fallback(&names, "unknown");
-    match finding.hosts.is_empty() {
-        true => names.to_owned(),
-        false => format!("{names} (hosts: {})", finding.hosts.join(", ")),
+    if finding.hosts.is_empty() {
+        names.to_owned()
+    } else {
+        format!("{names} (hosts: {})", finding.hosts.join(", "))
     }
 }
 
@@ -106,9 +107,10 @@ pub fn describe_cause(finding: &DelayFinding) -> String {
     };
     let text = or_fallback(&binding.text, kind_name(binding));
     let (bound, involved) = (finding.constrained_nodes, finding.involved_nodes);
-    match bound < involved {
-        true => format!("{text} (on {bound} of {involved} delivery nodes)"),
-        false => text.to_owned(),
+    if bound < involved {
+        format!("{text} (on {bound} of {involved} delivery nodes)")
+    } else {
+        text.to_owned()
     }
 }
 

@@ -81,11 +81,12 @@ pub fn select_items(
             && tenant.is_none_or(|tenant| tenant == item.tenant)
             && class.is_none_or(|class| class == item.class)
     });
-    match chosen.is_empty() {
-        true => Err(Failure::Failed(format!(
+    if chosen.is_empty() {
+        Err(Failure::Failed(format!(
             "no item of {id} in the queue matches; `postroad queue show {id}` lists its items"
-        ))),
-        false => Ok(chosen),
+        )))
+    } else {
+        Ok(chosen)
     }
 }
 

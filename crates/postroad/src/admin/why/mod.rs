@@ -1,11 +1,11 @@
-//! `postroad why`: what holds back the mail for a domain, or one message.
+//! `postroad why`: explains what delays one message, or the mail for a domain.
 //!
 //! ```text
-//! domain.rs   asks about the mail of one domain
-//! overview.rs the domains with the most mail
-//! finding.rs  the answers of all delivery nodes as one, and when the queue will be empty
-//! client_settings.rs    a finding for people and for programs
-//! items.rs    what an item waits for
+//! domain.rs    queries the state of one domain's mail
+//! overview.rs  lists the domains with the most mail
+//! finding.rs   merges the delivery nodes' responses and forecasts when the queue will be empty
+//! display.rs   formats a finding as text or JSON
+//! items.rs     explains what an item is waiting for
 //! ```
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -171,9 +171,10 @@ async fn message(
     let needs_query = |item: &ItemSummary| Stage::of_item(item, now).depends_on_provider();
     // Fetch the queue summary once for all items, because it reads every destination of every
     // shard.
-    let queued = match chosen.iter().any(needs_query) {
-        true => client.admin().summary(0).await?.destinations,
-        false => Vec::new(),
+    let queued = if chosen.iter().any(needs_query) {
+        client.admin().summary(0).await?.destinations
+    } else {
+        Vec::new()
     };
     let queries = stream::iter(&chosen).map(|item| query_provider(client, item, &queued, now));
     let findings: Vec<Option<DelayFinding>> = queries.buffered(CONCURRENCY).try_collect().await?;

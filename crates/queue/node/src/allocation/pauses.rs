@@ -86,15 +86,16 @@ pub(crate) fn apply_request(
         expected: all.writers().get(WRITER).map_or(0, |one| one.revision),
         ..Default::default()
     };
-    match stored.pauses.is_empty() {
-        true => put.deletes.push(PAUSES_KEY.to_owned()),
-        false => put.upserts.push(v1::ConfigDocument {
+    if stored.pauses.is_empty() {
+        put.deletes.push(PAUSES_KEY.to_owned())
+    } else {
+        put.upserts.push(v1::ConfigDocument {
             key: PAUSES_KEY.to_owned(),
             generation: 0,
             audience: v1::ConfigAudience::Queue.into(),
             sha256: Bytes::copy_from_slice(&sha256(&body)),
             body,
-        }),
+        })
     }
     Ok((stored.pauses, Some(put)))
 }

@@ -45,9 +45,10 @@ impl Handover {
         let stalled = self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_MAX;
         for shard in retired {
             let missing = missing(&copies, shard);
-            let needed = match missing.is_empty() {
-                true => !keeps_none,
-                false => has_events_in_ranges(history, shard, missing).await,
+            let needed = if missing.is_empty() {
+                !keeps_none
+            } else {
+                has_events_in_ranges(history, shard, missing).await
             };
             if needed && !stalled {
                 continue;

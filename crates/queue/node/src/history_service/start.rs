@@ -36,9 +36,12 @@ impl HistoryStart {
             );
         }
         let mut lines = numbers.unwrap_or_default().lines();
-        let indexes = (0..shards).map(|shard| match is_new {
-            true => applied.get(&shard).copied(),
-            false => lines.next().and_then(|line| line.parse().ok()),
+        let indexes = (0..shards).map(|shard| {
+            if is_new {
+                applied.get(&shard).copied()
+            } else {
+                lines.next().and_then(|line| line.parse().ok())
+            }
         });
         let indexes = indexes
             .map(|index| AtomicU64::new(index.unwrap_or(0)))

@@ -1041,12 +1041,13 @@ pub fn not_leader(members_call: MembersCall, leader: &str) {
 /// Checks that this release supports the group's active state machine version.
 pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> {
     let found = state.active_version();
-    match found <= known {
-        true => Ok(()),
-        false => Err(WireError::Version {
+    if found <= known {
+        Ok(())
+    } else {
+        Err(WireError::Version {
             found,
             supported_version: known,
-        }),
+        })
     }
 }
 

@@ -134,9 +134,10 @@ impl RaftThread {
                 );
             }
             RaftEvent::Full { node, full } => {
-                match full {
-                    true => self.disk_full_nodes.insert(node),
-                    false => self.disk_full_nodes.remove(&node),
+                if full {
+                    self.disk_full_nodes.insert(node)
+                } else {
+                    self.disk_full_nodes.remove(&node)
                 };
                 for group in self.groups.values_mut() {
                     super::replicas::set_disk_full(group, node, full);
@@ -164,10 +165,13 @@ impl RaftThread {
                 let group = self.groups.get(&group);
                 let _ = reply.send(group.and_then(|group| group.committed_location(index)));
             }
-            RaftEvent::Snapshot { group, input } => match self.groups.contains_key(&group) {
-                true => self.input(group, Input::Snapshot(input)),
-                false => self.snapshots.handle_orphaned(group, input),
-            },
+            RaftEvent::Snapshot { group, input } => {
+                if self.groups.contains_key(&group) {
+                    self.input(group, Input::Snapshot(input))
+                } else {
+                    self.snapshots.handle_orphaned(group, input)
+                }
+            }
             RaftEvent::Status(reply) => {
                 let durable =
                     |s: &GroupStatus| self.durable_applied.get(&s.group).copied().unwrap_or(0);
@@ -268,9 +272,10 @@ impl RaftThread {
         };
         // A follower's entries are not urgent. They are sent to the state thread with the next
         // event, or at the next heartbeat at the latest.
-        match is_awaited {
-            true => self.state_outbox.send(event),
-            false => self.state_outbox.buffer(event, bytes),
+        if is_awaited {
+            self.state_outbox.send(event)
+        } else {
+            self.state_outbox.buffer(event, bytes)
         }
     }
 
@@ -299,9 +304,10 @@ impl RaftThread {
                 self.directory
                     .set_leader(id, term, leader.map_or(0, node_of));
                 let leader = role == Role::Leader;
-                match leader {
-                    true => self.led_groups.insert(id),
-                    false => self.led_groups.remove(&id),
+                if leader {
+                    self.led_groups.insert(id)
+                } else {
+                    self.led_groups.remove(&id)
                 };
                 self.state_outbox.send(StateEvent::Role {
                     group: id,

@@ -73,9 +73,10 @@ pub fn build_replica_report(s: &GroupStatus) -> v1::ReplicaReport {
     let peers = s.peers.iter().map(|p| v1::PeerReport {
         peer: p.peer,
         matched: p.matched,
-        state: match p.needs_snapshot {
-            true => "needs snapshot".to_owned(),
-            false => p.state.to_owned(),
+        state: if p.needs_snapshot {
+            "needs snapshot".to_owned()
+        } else {
+            p.state.to_owned()
         },
         recent_active: p.silent_ticks < 2 * ELECTION_TICKS.end as u64,
     });

@@ -75,9 +75,10 @@ impl TickScheduler {
     }
 
     fn deferred_tick_count(&self) -> usize {
-        match self.deferred {
-            true => TICKS_PER_HEARTBEAT - 1 - self.ticks_since_heartbeat,
-            false => 0,
+        if self.deferred {
+            TICKS_PER_HEARTBEAT - 1 - self.ticks_since_heartbeat
+        } else {
+            0
         }
     }
 }

@@ -138,11 +138,12 @@ impl Services {
 
 fn check_name(name: &str) -> Result<(), Status> {
     let good = |c: char| !c.is_control();
-    match name.len() <= rpc::identity::NAME_BYTES_MAX && name.chars().all(good) {
-        true => Ok(()),
-        false => Err(Status::invalid_argument(
+    if name.len() <= rpc::identity::NAME_BYTES_MAX && name.chars().all(good) {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument(
             "the node's name (--name) is too long, or holds control characters",
-        )),
+        ))
     }
 }
 

@@ -446,9 +446,10 @@ impl Collector {
         }
         let wanted = bodies.len();
         let moves = self.write_copies(job.generation, bodies)?;
-        Ok(Some(match moves.moves.len() == wanted {
-            true => CollectStep::Moved(moves),
-            false => CollectStep::NoRoom(moves),
+        Ok(Some(if moves.moves.len() == wanted {
+            CollectStep::Moved(moves)
+        } else {
+            CollectStep::NoRoom(moves)
         }))
     }
 

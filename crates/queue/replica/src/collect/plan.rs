@@ -140,9 +140,10 @@ impl Planner {
         } else if self.busy.contains(&segment.id) {
             Some("collecting")
         } else if self.retry_at.contains_key(&segment.id) {
-            Some(match self.damaged.contains(&segment.id) {
-                true => "damaged",
-                false => "no room",
+            Some(if self.damaged.contains(&segment.id) {
+                "damaged"
+            } else {
+                "no room"
             })
         } else if !segment.truncated {
             Some("follower or state")

@@ -1025,9 +1025,10 @@ impl Group {
             .map(|(&peer, _)| peer)
             .collect();
         for peer in peers {
-            let inflight = match spare && self.disk_full_peers.contains(&peer) {
-                true => 0,
-                false => self.config.limits.inflight_messages,
+            let inflight = if spare && self.disk_full_peers.contains(&peer) {
+                0
+            } else {
+                self.config.limits.inflight_messages
             };
             if peer != self.config.peer_id {
                 self.raw_node.raft.adjust_max_inflight_msgs(peer, inflight);
@@ -1057,9 +1058,12 @@ impl Group {
         });
         // raft-rs clears `recent_active` on each quorum check. Until new responses arrive, prefer
         // the most recently heard peer.
-        let heard = |peer, active| match active {
-            true => u64::MAX,
-            false => self.last_heard.get(&peer).copied().unwrap_or(0),
+        let heard = |peer, active| {
+            if active {
+                u64::MAX
+            } else {
+                self.last_heard.get(&peer).copied().unwrap_or(0)
+            }
         };
         // Break ties by the lower ID, for determinism.
         others
@@ -1075,9 +1079,10 @@ impl Group {
         }
         // Keep the entries after any in-flight snapshot. It reflects this replica's durable state,
         // which may be behind all other replicas.
-        let held = match self.planted(PlantedBug::TruncatesPast) {
-            true => u64::MAX,
-            false => self.snapshots.min_outgoing_index(),
+        let held = if self.planted(PlantedBug::TruncatesPast) {
+            u64::MAX
+        } else {
+            self.snapshots.min_outgoing_index()
         };
         let applied = self.raw_node.raft.raft_log.applied();
         let upto = upto.min(applied).min(self.truncation_floor).min(held);

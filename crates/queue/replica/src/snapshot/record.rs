@@ -1,13 +1,15 @@
-//! The records of a snapshot, format 1. Little endian.
+//! Snapshot records, format 1. Integers are little-endian.
 //!
 //! ```text
-//! header 21: { kind u8, length u32, xxh3-128 of kind and payload }   payload
-//! row        table u8, key length u16, key, value
-//! body       index u64, extents u32, octets u64, data      the data of an entry, as the log has it
-//! end        id u64, rows u64, bodies u64, xxh3-128 of all headers before
+//! header  kind u8, length u32, xxh3-128 of kind and payload (21 bytes); the payload follows
+//! row     table u8, key length u16, key, value
+//! body    index u64, extents u32, live bytes u64, the entry's data as stored in the log
+//! end     id u64, rows u64, bodies u64, xxh3-128 of all preceding headers
 //! ```
-//! Every record is checked by itself and their sequence by the end, which also binds them to the manifest by its id: a
-//! snapshot that is damaged, cut short or mixed up with another is never installed.
+//!
+//! Each record has its own checksum. The end record verifies their sequence, and its id ties them
+//! to the manifest. A snapshot that is corrupt, truncated or mixed with another is therefore never
+//! installed.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
@@ -186,11 +188,12 @@ impl SnapshotDecoder {
     /// Fails if the length exceeds the maximum or the stream has already ended.
     pub fn payload_len(&self, header: &[u8; HEADER_BYTES]) -> Result<usize, SnapshotCorruption> {
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
-        match length <= PAYLOAD_MAX && !self.ended {
-            true => Ok(length),
-            false => Err(SnapshotCorruption::Malformed {
+        if length <= PAYLOAD_MAX && !self.ended {
+            Ok(length)
+        } else {
+            Err(SnapshotCorruption::Malformed {
                 record: self.records_read(),
-            }),
+            })
         }
     }
 
@@ -262,11 +265,12 @@ impl SnapshotDecoder {
     /// # Errors
     /// [`SnapshotCorruption::Short`].
     pub fn finish(&self) -> Result<(), SnapshotCorruption> {
-        match self.ended {
-            true => Ok(()),
-            false => Err(SnapshotCorruption::Short {
+        if self.ended {
+            Ok(())
+        } else {
+            Err(SnapshotCorruption::Short {
                 record: self.records_read(),
-            }),
+            })
         }
     }
 }

@@ -75,9 +75,10 @@ impl StoreError {
 
     pub(super) fn io(doing: &str, path: &Path, error: &io::Error) -> StoreError {
         let text = format!("{doing} {}: {error}", path.display());
-        match is_disk_full(error) {
-            true => StoreError::NoSpace(text),
-            false => StoreError::Fatal(text),
+        if is_disk_full(error) {
+            StoreError::NoSpace(text)
+        } else {
+            StoreError::Fatal(text)
         }
     }
 }

@@ -37,9 +37,10 @@ impl PoisonCause {
             .iter()
             .any(|start| message.starts_with(start));
         if poisons && !matches!(*cause, Some(StoreError::Fatal(_))) {
-            *cause = Some(match NO_SPACE.iter().any(|kind| message.contains(kind)) {
-                true => StoreError::NoSpace(message.to_owned()),
-                false => StoreError::Fatal(message.to_owned()),
+            *cause = Some(if NO_SPACE.iter().any(|kind| message.contains(kind)) {
+                StoreError::NoSpace(message.to_owned())
+            } else {
+                StoreError::Fatal(message.to_owned())
             });
         }
     }

@@ -37,9 +37,10 @@ fn read_option<T>(
     from: &mut Reader<'_>,
     read: impl FnOnce(&mut Reader<'_>) -> Option<T>,
 ) -> Option<Option<T>> {
-    match from.flag()? {
-        true => read(from).map(Some),
-        false => Some(None),
+    if from.flag()? {
+        read(from).map(Some)
+    } else {
+        Some(None)
     }
 }
 

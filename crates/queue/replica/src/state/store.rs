@@ -373,9 +373,10 @@ pub(super) fn encode_fixed(
     batch.insert(table, key(FIXED_APPLIED), applied);
     batch.insert(table, key(FIXED_SHARD), codec::encode(&fixed.shard));
     batch.insert(table, key(FIXED_CONF_STATE), &fixed.conf_state[..]);
-    match fixed.blob_changed {
-        true => 3 + encode_blob(group, &fixed.blob, table, batch),
-        false => 3,
+    if fixed.blob_changed {
+        3 + encode_blob(group, &fixed.blob, table, batch)
+    } else {
+        3
     }
 }
 

@@ -202,9 +202,10 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     fn read_from_store(&self, key: &K) -> Option<Arc<V>> {
         let bytes = key::prefixed(self.group, key);
         let may_hold = self.stored.borrow().may_hold(&bytes);
-        let found = match may_hold {
-            true => self.keyspace.get(&bytes),
-            false => Ok(None),
+        let found = if may_hold {
+            self.keyspace.get(&bytes)
+        } else {
+            Ok(None)
         };
         let found = match found {
             Ok(found) => found,
@@ -294,12 +295,11 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     fn delete(&mut self, key: &K) {
         match self.overlay.get_mut().entry(key.clone()) {
             Entry::Occupied(mut slot) => {
-                let before = match slot.get().in_lower_layer {
-                    true => {
-                        slot.get_mut().dirty = true;
-                        slot.get_mut().row.take()
-                    }
-                    false => slot.remove().row,
+                let before = if slot.get().in_lower_layer {
+                    slot.get_mut().dirty = true;
+                    slot.get_mut().row.take()
+                } else {
+                    slot.remove().row
                 };
                 self.remove_bytes(before.as_ref());
             }

@@ -85,9 +85,10 @@ impl Configuration {
     /// discard its state and receive a full snapshot.
     pub fn start_watch(&self, from: u64) -> (Cursor, bool) {
         let continues = from >= self.changes.discarded_up_to && from <= self.revision && from > 0;
-        let (revision, start_revision) = match continues {
-            true => (from, from),
-            false => (0, self.revision),
+        let (revision, start_revision) = if continues {
+            (from, from)
+        } else {
+            (0, self.revision)
         };
         let key = None;
         (
@@ -123,9 +124,10 @@ impl Configuration {
                 key: Some(key.clone()),
                 start_revision: after.start_revision,
             };
-            let change = match gone {
-                true => ConfigChange::Delete(key),
-                false => ConfigChange::Upsert(self.documents.get(key)?),
+            let change = if *gone {
+                ConfigChange::Delete(key)
+            } else {
+                ConfigChange::Upsert(self.documents.get(key)?)
             };
             Some((cursor, change))
         })

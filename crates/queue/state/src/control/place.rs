@@ -204,11 +204,11 @@ impl PlacementMap {
         let surplus = group.voters.len() > self.replication_factor;
         if let Some(&old) = group.voters.iter().find(|voter| !self.can_host(**voter)) {
             // If there is no target, the replica stays. A group is never left under-replicated.
-            return match surplus {
-                true => Some(PlacementChange::Remove { node: old }),
-                false => self
-                    .best_target_node(id, Some(old))
-                    .map(|new| PlacementChange::Replace { old, new }),
+            return if surplus {
+                Some(PlacementChange::Remove { node: old })
+            } else {
+                self.best_target_node(id, Some(old))
+                    .map(|new| PlacementChange::Replace { old, new })
             };
         }
         if group.voters.len() < self.replication_factor {
@@ -321,9 +321,10 @@ impl PlacementMap {
         let known = |id: &&u64| self.nodes.contains_key(*id);
         let willing = |id: &&u64| self.nodes.get(*id).is_some_and(|node| node.can_lead);
         let best: Vec<u64> = group.voters.iter().filter(willing).copied().collect();
-        match best.is_empty() {
-            true => group.voters.iter().filter(known).copied().collect(),
-            false => best,
+        if best.is_empty() {
+            group.voters.iter().filter(known).copied().collect()
+        } else {
+            best
         }
     }
 

@@ -199,9 +199,12 @@ impl Consumer {
     /// Returns until when the destination is busy, and a human-readable reason.
     pub(super) fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let flow = self.flows.get(destination)?;
-        let reason = || match flow.is_reachable {
-            true => "its hosts want no mail now".into(),
-            false => "its hosts cannot be reached".into(),
+        let reason = || {
+            if flow.is_reachable {
+                "its hosts want no mail now".into()
+            } else {
+                "its hosts cannot be reached".into()
+            }
         };
         Some((flow.busy_until?, flow.reason.clone().unwrap_or_else(reason)))
     }

@@ -282,9 +282,10 @@ impl ModelRun {
                 let told = own.filter(|(_, item)| *delayed || !item.unreported.is_empty());
                 let items = told.map(|(item, row)| ReportedItem {
                     number: item.number,
-                    recipients: match delayed {
-                        true => Vec::new(),
-                        false => row.unreported.iter().copied().take(*most).collect(),
+                    recipients: if *delayed {
+                        Vec::new()
+                    } else {
+                        row.unreported.iter().copied().take(*most).collect()
                     },
                 });
                 Command::Report(MessageDsnCommand {
@@ -376,9 +377,10 @@ impl ModelRun {
             self.model.sessions.len()
         );
         for (id, recipients) in &self.model.created {
-            let mut worst = match self.model.reports_dropped.contains(id) {
-                true => RecipientOutcome::Dropped,
-                false => RecipientOutcome::Delivered,
+            let mut worst = if self.model.reports_dropped.contains(id) {
+                RecipientOutcome::Dropped
+            } else {
+                RecipientOutcome::Delivered
             };
             for recipient in recipients {
                 let queued = self

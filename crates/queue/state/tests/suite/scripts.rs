@@ -1,14 +1,24 @@
-//! Runs `tests/scripts/queue/*.txt`: commands, what each did, and the state table after it. `SCRIPTS=rewrite` writes
-//! what happens now into the scripts; read the difference before you commit it.
+//! Runs `tests/scripts/queue/*.txt`. A script lists commands, each with its effects and the
+//! resulting state table. `SCRIPTS=rewrite` updates the scripts with the current output. Review the
+//! diff before you commit it.
 //!
 //! ```text
-//! > append m1 a.example:alice,bob b.example:carol   one item a destination; also: null, digest=2, chunks=2, grant=0:s2
-//! > chunk m1 0                                      a part of a big body
-//! > open node-1 boot-1 past-dot=m1.0 handed-back=m1.1   lease sessions are named by the index of their entry; also: process=2, request=3
-//! > version 2                                       of the state machine, from the next entry on
-//! > grant s2 m1.0 m1.1                              > extend s2 m1.0
-//! > settle m1.0 s2 @3 delivered failed retry=5m     one verdict a recipient (- for none); also: release, give-up, report=r1
-//! > expire s2        > timer m1.0 notice report=r1     > hold|release|retry|drop m1.0        > wait 5m
+//! > append m1 a.example:alice,bob b.example:carol
+//!     one item per destination; options: null, digest=2, chunks=2, grant=0:s2
+//! > chunk m1 0
+//!     one chunk of a large body
+//! > open node-1 boot-1 past-dot=m1.0 handed-back=m1.1
+//!     a lease session is named after its entry's index; options: process=2, request=3
+//! > version 2
+//!     sets the state machine version, starting with the next entry
+//! > grant s2 m1.0 m1.1
+//! > extend s2 m1.0
+//! > settle m1.0 s2 @3 delivered failed retry=5m
+//!     one verdict per recipient (- for none); options: release, give-up, report=r1
+//! > expire s2
+//! > timer m1.0 notice report=r1
+//! > hold|release|retry|drop m1.0
+//! > wait 5m
 //! ```
 
 use std::fmt::Write as _;

@@ -176,9 +176,10 @@ fn trap_10_nothing_is_acknowledged_after_failed_sync() {
             stopped |= writer.mark_durable().is_err();
             assert_eq!(stopped, disk.sync_failed(), "sync {failing}");
             failures += u64::from(stopped);
-            match power {
-                true => disk.restart(),
-                false => disk.kill_process(),
+            if power {
+                disk.restart()
+            } else {
+                disk.kill_process()
             }
             let (_, reader, found) = open(&disk);
             let entries = found

@@ -133,9 +133,10 @@ impl CorruptionHarness {
                             "{place}: {read:?}"
                         );
                     }
-                    match found.damaged.is_empty() {
-                        true => self.tally.harmless += 1,
-                        false => self.tally.reported += 1,
+                    if found.damaged.is_empty() {
+                        self.tally.harmless += 1
+                    } else {
+                        self.tally.reported += 1
                     }
                     return;
                 }
@@ -178,9 +179,10 @@ impl CorruptionHarness {
                         "{place}: {read:?}"
                     );
                 }
-                match found.damaged.is_empty() {
-                    true => self.tally.harmless += 1,
-                    false => self.tally.reported += 1,
+                if found.damaged.is_empty() {
+                    self.tally.harmless += 1
+                } else {
+                    self.tally.reported += 1
                 }
             }
         }

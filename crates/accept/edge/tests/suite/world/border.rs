@@ -85,9 +85,10 @@ impl InboundFixture {
 
     /// Connects from `address` and reads the greeting.
     pub async fn connect(&self, address: &str) -> Client {
-        let header = match address.contains(':') {
-            true => format!("PROXY TCP6 {address} 2001:db8::25 40000 25"),
-            false => format!("PROXY TCP4 {address} 192.0.2.25 40000 25"),
+        let header = if address.contains(':') {
+            format!("PROXY TCP6 {address} 2001:db8::25 40000 25")
+        } else {
+            format!("PROXY TCP4 {address} 192.0.2.25 40000 25")
         };
         let mut client = Client::connect(self.world.address).await;
         assert!(client.command(&header).await.starts_with("220 "));

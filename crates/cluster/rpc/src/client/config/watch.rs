@@ -87,9 +87,10 @@ impl ConfigStream {
     /// if nothing changed. Cancel safe: partially received updates are kept.
     pub async fn next(&mut self) -> ConfigUpdate {
         loop {
-            let got = match self.open.is_some() {
-                true => self.read_frame().await,
-                false => self.connect().await.map(|()| None),
+            let got = if self.open.is_some() {
+                self.read_frame().await
+            } else {
+                self.connect().await.map(|()| None)
             };
             match got {
                 Ok(None) => self.send_ack().await,

@@ -1,10 +1,12 @@
-//! Logins with smart hosts: with what a connection logs in, whether that is still right, and what is known of logins that failed.
+//! Smart host logins: selects a connection's credentials, checks that they are still current, and
+//! tracks failed logins.
 //!
 //! ```text
-//! login/trouble.rs  which logins fail, and when the next try is due
+//! login/trouble.rs  tracks failing logins and when to retry them
 //! ```
 //!
-//! **Invariant:** a connection carries only mail of its own login, for the login is part of the next hop's key.
+//! **Invariant:** a connection carries only mail for its own login, because the login is part of
+//! the next hop's key.
 
 use std::collections::HashMap;
 use std::sync::Arc;

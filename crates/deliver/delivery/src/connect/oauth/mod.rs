@@ -1,15 +1,15 @@
 //! OAuth 2.0 access tokens for smart hosts.
 //!
 //! ```text
-//! response.rs     parses the response
-//! error.rs      why no token is available
-//! form.rs       the request for each kind of credential
+//! form.rs       builds the token request for each kind of credential
 //! assertion.rs  JWTs that replace a client secret
-//! fetch.rs      the request over HTTPS
+//! fetch.rs      sends the request over HTTPS
+//! response.rs   parses the response
+//! error.rs      token request errors
 //! ```
 //!
-//! **Invariant:** a tenant's request goes only to an address that was checked; the name is not
-//! looked up again, not even by a proxy.
+//! **Invariant:** a tenant's request goes only to an address that was checked. The host name is not
+//! resolved again, even by a proxy.
 
 mod assertion;
 mod error;

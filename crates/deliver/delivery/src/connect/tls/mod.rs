@@ -1,14 +1,14 @@
 //! TLS with next hops. A host's [`TlsPolicy`] says whether TLS is off, opportunistic or required,
-//! and whether the certificate is verified. For an MX host it follows from the domain's
+//! and whether the certificate is verified. For an MX host, it is derived from the domain's
 //! [`TlsRequirement`].
 //!
-//! A failure of opportunistic TLS does not delay mail (RFC 7435): that connection is retried in
+//! A failure of opportunistic TLS does not delay mail (RFC 7435). That connection is retried in
 //! plaintext, and the next one tries TLS again.
 //!
 //! ```text
-//! trust.rs  which CA bundles apply to a connection
-//! client_certificate.rs    this relay's client certificate
-//! error.rs  why a handshake failed
+//! trust.rs               selects the CA bundles for a connection
+//! client_certificate.rs  this relay's client certificate
+//! error.rs               handshake errors
 //! ```
 
 use std::collections::{BTreeSet, HashMap};

@@ -144,9 +144,10 @@ impl Worker {
         let was_deferred = |(_, results): &(DeliveryItem, Vec<v1::RecipientResult>)| {
             attempt::host_deferred(results)
         };
-        match self.reconnect_item.as_ref().is_some_and(was_deferred) {
-            true => next_host(hops, at),
-            false => at + 1,
+        if self.reconnect_item.as_ref().is_some_and(was_deferred) {
+            next_host(hops, at)
+        } else {
+            at + 1
         }
     }
 }

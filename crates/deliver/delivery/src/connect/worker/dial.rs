@@ -146,9 +146,10 @@ impl Worker {
                         return Err(SessionError::Login(result));
                     }
                     self.record_session_failure(&failure, hop);
-                    return Err(match connection.is_tls_failure(&failure) {
-                        true => SessionError::Tls(result, failure.text),
-                        false => SessionError::Other(result),
+                    return Err(if connection.is_tls_failure(&failure) {
+                        SessionError::Tls(result, failure.text)
+                    } else {
+                        SessionError::Other(result)
                     });
                 }
                 Event::Closed => {
@@ -173,9 +174,10 @@ impl Worker {
             final_dot: self.settings.final_reply_timeout,
             ..Timeouts::default()
         };
-        let next_hop = match self.next_hop.route.is_by_mx() {
-            true => NextHop::Mx,
-            false => NextHop::Declared,
+        let next_hop = if self.next_hop.route.is_by_mx() {
+            NextHop::Mx
+        } else {
+            NextHop::Declared
         };
         let login = login.and_then(|login| login.sasl_credentials.clone());
         let cluster = self.parts.queue.view();

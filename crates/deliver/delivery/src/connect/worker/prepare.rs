@@ -78,17 +78,16 @@ let text = error.to_string();
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
             AttemptInfo::default().deferred("4.3.0", &text)
         })?;
-        let form = match signed.fields.is_empty() {
-            false => signed.form,
-            true => {
-                let offered = connection.extensions();
-                let support = NextHopSupport {
-                    eight_bit: offered.eight_bit,
-                    utf8_header: offered.smtputf8,
-                };
-                let form = MessageForm::for_next_hop(queue, work, support).await;
-                form.map_err(defer_for_body_error)?
-            }
+        let form = if signed.fields.is_empty() {
+            let offered = connection.extensions();
+            let support = NextHopSupport {
+                eight_bit: offered.eight_bit,
+                utf8_header: offered.smtputf8,
+            };
+            let form = MessageForm::for_next_hop(queue, work, support).await;
+            form.map_err(defer_for_body_error)?
+        } else {
+            signed.form
         };
         form.update_transaction(&mut transaction);
         fields.extend(Vec::from(signed.fields));

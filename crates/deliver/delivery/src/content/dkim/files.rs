@@ -85,9 +85,10 @@ impl KeyFiles {
             Ok((files, keys)) => {
                 if let Some(keys) = keys {
                     for (tenant, domain, selectors) in keys.selectors() {
-                        match selectors.is_empty() {
-                            true => tracing::info!(tenant, domain, "no DKIM key signs"),
-                            false => tracing::info!(tenant, domain, ?selectors, "DKIM keys in use"),
+                        if selectors.is_empty() {
+                            tracing::info!(tenant, domain, "no DKIM key signs")
+                        } else {
+                            tracing::info!(tenant, domain, ?selectors, "DKIM keys in use")
                         }
                     }
                     sender.send_replace(Arc::new(keys));
@@ -123,9 +124,10 @@ impl KeyFiles {
         let mut unusable = 0;
         self.last_good.retain(|path, _| stamps.contains_key(path));
         for dkim in catalog.dkim() {
-            let missing = match dkim.defer_without_key {
-                true => MissingKeyPolicy::Defer,
-                false => MissingKeyPolicy::SendUnsigned,
+            let missing = if dkim.defer_without_key {
+                MissingKeyPolicy::Defer
+            } else {
+                MissingKeyPolicy::SendUnsigned
             };
             keys.add_domain(&dkim.tenant, &dkim.domain, missing);
             keys.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());

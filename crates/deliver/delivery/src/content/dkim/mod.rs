@@ -210,12 +210,13 @@ async fn sign_message(
         &whole.hash,
         util::clock::unix_seconds(),
     );
-    Ok(match signed.selectors.is_empty() {
-        true => handle_missing_key(work, &domain, keys),
-        false => SigningResult {
+    Ok(if signed.selectors.is_empty() {
+        handle_missing_key(work, &domain, keys)
+    } else {
+        SigningResult {
             form: whole.form,
             ..signed
-        },
+        }
     })
 }
 
@@ -223,9 +224,10 @@ async fn sign_message(
 fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys) -> SigningResult {
     let must_wait = keys.on_missing_key == MissingKeyPolicy::Defer;
     metrics::counter!("postroad_signatures_missing_total").increment(1);
-    match must_wait {
-        true => tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key"),
-        false => unsigned::report_unsigned(work, Reason::NoKey, domain),
+    if must_wait {
+        tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key")
+    } else {
+        unsigned::report_unsigned(work, Reason::NoKey, domain)
     }
     SigningResult {
         must_defer: must_wait,

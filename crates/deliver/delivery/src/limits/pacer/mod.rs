@@ -225,9 +225,10 @@ impl Pacer {
             }
         }
         let mut flows = sites.iter().flat_map(|site| &site.flows);
-        let gap = match flows.any(|flow| flow.metered) {
-            true => REPORT_GAP,
-            false => REPORT_GAP_UNMETERED,
+        let gap = if flows.any(|flow| flow.metered) {
+            REPORT_GAP
+        } else {
+            REPORT_GAP_UNMETERED
         };
         let gap = gap + REPORT_GAP_PER_NODE * self.parts.limits.nodes();
         self.next_report_at = now + gap + REPORT_GAP_PER_SITE * sites.len() as u32;

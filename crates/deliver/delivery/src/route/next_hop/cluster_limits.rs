@@ -43,9 +43,10 @@ impl SendPermit {
     /// reached it. This keeps a stalled host from tying up the pool's rate limit. Never completes
     /// without a rate limit or after a reply.
     pub(crate) async fn overdue(&self) {
-        match self.permit.is_some() && !self.is_answered {
-            true => Box::pin(tokio::time::sleep(ASSUME_SEEN_AFTER)).await,
-            false => std::future::pending().await,
+        if self.permit.is_some() && !self.is_answered {
+            Box::pin(tokio::time::sleep(ASSUME_SEEN_AFTER)).await
+        } else {
+            std::future::pending().await
         }
     }
 
@@ -65,9 +66,10 @@ impl Drop for SendPermit {
             self.mark_answered();
         }
         if let Some((next_hop, permit)) = self.permit.take() {
-            match self.is_sent {
-                true => next_hop.state().share.mark_ended(permit, now()),
-                false => next_hop.state().share.return_unused(permit, now()),
+            if self.is_sent {
+                next_hop.state().share.mark_ended(permit, now())
+            } else {
+                next_hop.state().share.return_unused(permit, now())
             }
             next_hop.limits.report_needed.notify_one();
         }
@@ -128,21 +130,22 @@ impl NextHopState {
 
     /// Returns how many messages idle connections could start now.
     pub(super) fn sendable_count(&self, now: Instant) -> usize {
-        let ready = |(tenant, waiting, _): (&str, usize, Rank)| match self
-            .effective_limits
-            .is_metered(tenant)
-        {
-            true => waiting.min(spare_permits(
-                &self.share,
-                &self.permit_waiters,
-                tenant,
-                now,
-            )),
-            false => waiting,
+        let ready = |(tenant, waiting, _): (&str, usize, Rank)| {
+            if self.effective_limits.is_metered(tenant) {
+                waiting.min(spare_permits(
+                    &self.share,
+                    &self.permit_waiters,
+                    tenant,
+                    now,
+                ))
+            } else {
+                waiting
+            }
         };
-        match self.may_send(now) {
-            true => self.queue.tenants().map(ready).sum(),
-            false => 0,
+        if self.may_send(now) {
+            self.queue.tenants().map(ready).sum()
+        } else {
+            0
         }
     }
 
@@ -219,9 +222,10 @@ impl NextHopQueue {
             !terms.is_metered(tenant) || spare_permits(share, waiters, tenant, now) > 0
         };
         let work = state.queue.pop(may)?.work;
-        let permit = match state.effective_limits.is_metered(work.tenant()) {
-            true => state.share.take(work.tenant(), now),
-            false => None,
+        let permit = if state.effective_limits.is_metered(work.tenant()) {
+            state.share.take(work.tenant(), now)
+        } else {
+            None
         };
         if permit.is_none() {
             self.mark_changed(state);
@@ -290,9 +294,12 @@ impl NextHopQueue {
     /// unresponsive host.
     pub(crate) fn may_dial(&self, is_searching: bool, now: Instant) -> bool {
         let state = self.state();
-        let has_slot = || match is_searching {
-            true => state.share.is_valid(now),
-            false => state.connections <= state.share.max_open_connections(now),
+        let has_slot = || {
+            if is_searching {
+                state.share.is_valid(now)
+            } else {
+                state.connections <= state.share.max_open_connections(now)
+            }
         };
         !state.effective_limits.is_paused(now) && (!state.has_cluster_limit() || has_slot())
     }
@@ -342,9 +349,10 @@ impl NextHopQueue {
     /// start.
     pub(crate) fn wake_connections(&self, now: Instant) -> usize {
         let mut state = self.state();
-        let woken = match state.exceeds_share(now) {
-            true => state.idle as usize,
-            false => state.sendable_count(now).min(state.idle as usize),
+        let woken = if state.exceeds_share(now) {
+            state.idle as usize
+        } else {
+            state.sendable_count(now).min(state.idle as usize)
         };
         (0..woken).for_each(|_| self.wake.notify_one());
         let claimed = (0..).take_while(|_| state.reserve_connection(now)).count();

@@ -75,9 +75,10 @@ impl NextHopQueue {
     pub(crate) fn track_results(&self, work: &DeliveryItem, results: &[v1::RecipientResult]) {
         let waits = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
         let held = &mut self.state().deferred;
-        match results.iter().any(waits) {
-            true => held.insert(work, false),
-            false => drop(held.0.remove(&(work.shard, work.item))),
+        if results.iter().any(waits) {
+            held.insert(work, false)
+        } else {
+            drop(held.0.remove(&(work.shard, work.item)))
         }
     }
 

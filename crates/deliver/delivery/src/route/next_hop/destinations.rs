@@ -45,9 +45,10 @@ impl NextHopQueue {
             .next_power_of_two();
         // Lease no extra items for a host that may be unresponsive. Other nodes could not get them
         // until dialing times out.
-        let wanted = wanted.min(match state.is_known_reachable {
-            true => WINDOW_ITEMS_MAX,
-            false => lease::WINDOW_DEFAULT,
+        let wanted = wanted.min(if state.is_known_reachable {
+            WINDOW_ITEMS_MAX
+        } else {
+            lease::WINDOW_DEFAULT
         });
         // Under a rate limit, request only what can be sent soon, divided among the shards.
         let room = |per_hour| {

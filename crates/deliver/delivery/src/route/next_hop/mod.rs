@@ -130,9 +130,10 @@ impl NextHopQueue {
         let provider = limits.provider(&via);
         let state = NextHopState {
             queue: FairQueue::default(),
-            window: match via.is_by_mx() {
-                true => ConnectionWindow::with_slow_start(connections_max),
-                false => ConnectionWindow::new(connections_max),
+            window: if via.is_by_mx() {
+                ConnectionWindow::with_slow_start(connections_max)
+            } else {
+                ConnectionWindow::new(connections_max)
             },
             open: 0,
             connections: 0,
@@ -342,9 +343,10 @@ impl NextHopQueue {
     /// before greeting the others.
     pub(crate) fn record_connect_failure(&self, reached: bool, now: Instant) -> bool {
         let mut state = self.state();
-        let others = match reached {
-            true => state.connections.saturating_sub(1),
-            false => state.connections.saturating_sub(state.dialing),
+        let others = if reached {
+            state.connections.saturating_sub(1)
+        } else {
+            state.connections.saturating_sub(state.dialing)
         };
         if others > 0 {
             state.window.record_limit_reached(others, now);
@@ -452,9 +454,10 @@ impl NextHopState {
     /// Returns this node's own adaptive connection limit for the next hop, or 1 while the login is
     /// untested.
     fn connections_max(&self, now: Instant) -> u32 {
-        match self.login_untested {
-            true => 1,
-            false => self.window.connections_at(now),
+        if self.login_untested {
+            1
+        } else {
+            self.window.connections_at(now)
         }
     }
 

@@ -41,9 +41,12 @@ fn unreachable_host_backs_off_after_first_failures() {
         let enqueued = next_hop.enqueue(test_item(number), now);
         assert!(matches!(enqueued, Enqueued::Connect));
     }
-    let fail = |_| match next_hop.record_connect_failure(false, now) {
-        true => None,
-        false => next_hop.record_failure(PauseCause::Unreachable, "gone", now, 0),
+    let fail = |_| {
+        if next_hop.record_connect_failure(false, now) {
+            None
+        } else {
+            next_hop.record_failure(PauseCause::Unreachable, "gone", now, 0)
+        }
     };
     let pauses: Vec<_> = (0..20).map(fail).collect();
     let dead = pauses.iter().position(Option::is_some);

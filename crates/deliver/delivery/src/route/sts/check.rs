@@ -150,11 +150,12 @@ impl StsPolicies {
         };
         let mut txt_lookup = pin!(self.lookup_txt_record(domain));
         let soon = async {
-            match timed_out_recently {
-                true => tokio::time::timeout(SHORT_TXT_TIMEOUT, &mut txt_lookup)
+            if timed_out_recently {
+                tokio::time::timeout(SHORT_TXT_TIMEOUT, &mut txt_lookup)
                     .await
-                    .ok(),
-                false => Some((&mut txt_lookup).await),
+                    .ok()
+            } else {
+                Some((&mut txt_lookup).await)
             }
         };
         let record = match tokio::join!(soon, read) {

@@ -1,10 +1,10 @@
-//! MTA-STS policies (RFC 8461) of the domains that this node has mail for. The caching rules are
-//! pure code elsewhere, and [`net::sts`] makes the HTTPS request.
+//! MTA-STS policies (RFC 8461) for the domains that this node has mail for. The caching rules are
+//! in the `tls-policy` crate, and [`net::sts`] makes the HTTPS request.
 //!
 //! ```text
-//! check.rs   checks a domain: its TXT record, the queue's copy, and a fetch if one is due
-//! stored.rs  the copy in the queue, which other nodes and restarted ones read
-//! table.rs   this node's cache, bounded in memory
+//! check.rs   checks a domain's TXT record and the queue's copy, and fetches the policy if due
+//! stored.rs  the copy in the queue, read by other nodes and after a restart
+//! table.rs   this node's size-bounded cache
 //! ```
 
 mod check;

@@ -92,9 +92,10 @@ pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
                 accounts
                     .attempts
                     .push((authenticated_user.clone(), mechanism, good));
-                match good {
-                    true => exchange.accepted(),
-                    false => exchange.refused(),
+                if good {
+                    exchange.accepted()
+                } else {
+                    exchange.refused()
                 }
             }
             Step::Accepted => {

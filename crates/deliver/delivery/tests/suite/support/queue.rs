@@ -313,9 +313,10 @@ impl fake_queue::Script for QueueScript {
         if state.ignores_settles {
             return Reaction::Nothing;
         }
-        match request.release {
-            true => state.released.push(id_of(&request.item).unwrap()),
-            false => state.settled.push(request),
+        if request.release {
+            state.released.push(id_of(&request.item).unwrap())
+        } else {
+            state.settled.push(request)
         }
         Reaction::Answer(settle_answer(SettleOutcome::Applied))
     }

@@ -238,9 +238,10 @@ impl FakeSmtpServer {
         full: bool,
     ) -> Option<BufReader<S>> {
         let auth = self.state.lock().accounts.ehlo_auth_line();
-        let offer = match self.tls.is_some() && !tls {
-            true => "250-remote.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 8BITMIME".into(),
-            false => format!("250-remote.test\r\n{auth}250-PIPELINING\r\n250 8BITMIME"),
+        let offer = if self.tls.is_some() && !tls {
+            "250-remote.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 8BITMIME".into()
+        } else {
+            format!("250-remote.test\r\n{auth}250-PIPELINING\r\n250 8BITMIME")
         };
         let mut username = String::new();
         let mut lmtp = false;

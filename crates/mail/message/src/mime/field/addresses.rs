@@ -95,9 +95,10 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
             let end = rest[1..]
                 .iter()
                 .position(|b| b.is_ascii_whitespace() || SPECIALS.contains(b));
-            match SPECIALS.contains(&rest[0]) {
-                true => 1,
-                false => end.map_or(rest.len(), |end| end + 1),
+            if SPECIALS.contains(&rest[0]) {
+                1
+            } else {
+                end.map_or(rest.len(), |end| end + 1)
             }
         });
         let text = &rest[..end];

@@ -136,18 +136,22 @@ impl<'o> FieldWriter<'o> {
         // Use Q encoding for mostly Latin text, to keep the source legible.
         let others = text.chars().filter(|c| *c >= '\u{250}').count();
         let quoted = 2 * others <= text.chars().count();
-        let fits = |piece: &str| match quoted {
-            true => width(piece),
-            false => piece.len().div_ceil(3) * 4,
+        let fits = |piece: &str| {
+            if quoted {
+                width(piece)
+            } else {
+                piece.len().div_ceil(3) * 4
+            }
         };
         let mut rest = text;
         while !rest.is_empty() {
             let (mut end, mut signs) = (0, 0);
             for character in rest.chars() {
                 let next = end + character.len_utf8();
-                signs = match quoted {
-                    true => signs + fits(&rest[end..next]),
-                    false => fits(&rest[..next]),
+                signs = if quoted {
+                    signs + fits(&rest[end..next])
+                } else {
+                    fits(&rest[..next])
                 };
                 if signs > ENCODED_WORD_CHARS_MAX {
                     break;

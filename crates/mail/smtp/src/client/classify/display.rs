@@ -8,9 +8,12 @@ use crate::client::types::Stage;
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |texts: Vec<String>| match texts.is_empty() {
-            true => "any".to_owned(),
-            false => texts.join(", "),
+        let list = |texts: Vec<String>| {
+            if texts.is_empty() {
+                "any".to_owned()
+            } else {
+                texts.join(", ")
+            }
         };
         let stage = |stage: &Stage| match stage {
             Stage::Greeting => "greeting".to_owned(),
@@ -18,9 +21,10 @@ impl fmt::Display for Rule {
             Stage::Idle => "between messages".to_owned(),
             other => format!("{other:?}").to_uppercase(),
         };
-        let stages = match self.stages == TRANSACTION {
-            true => "MAIL or later".to_owned(),
-            false => list(self.stages.iter().map(stage).collect()),
+        let stages = if self.stages == TRANSACTION {
+            "MAIL or later".to_owned()
+        } else {
+            list(self.stages.iter().map(stage).collect())
         };
         let codes = match self.codes {
             CodePattern::Any => "4yz, 5yz".to_owned(),
@@ -35,9 +39,10 @@ impl fmt::Display for Rule {
             }
             StatusPattern::Details(subject, from, to) => format!("X.{subject}.{from} to {to}"),
         };
-        let enhanced = match self.enhanced == POLICY {
-            true => "policy".to_owned(),
-            false => list(self.enhanced.iter().map(status).collect()),
+        let enhanced = if self.enhanced == POLICY {
+            "policy".to_owned()
+        } else {
+            list(self.enhanced.iter().map(status).collect())
         };
         let phrases = |phrases: &[&str]| list(phrases.iter().map(|p| format!("“{p}”")).collect());
         let mut text_condition = phrases(self.phrases);

@@ -42,10 +42,11 @@ impl EntryVerifier {
     pub fn verify(&self, data: &Bytes) -> bool {
         let entry_data = |index| {
             let other = self.others.get(&index).cloned();
-            Ok::<_, Infallible>(match index == self.index {
-                true => data.clone(),
+            Ok::<_, Infallible>(if index == self.index {
+                data.clone()
+            } else {
                 // The default is never used: the caller supplied the data of all other entries.
-                false => other.unwrap_or_default(),
+                other.unwrap_or_default()
             })
         };
         let Ok(is_match) = self.expected_digests.verify(entry_data);

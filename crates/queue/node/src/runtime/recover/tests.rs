@@ -254,9 +254,10 @@ impl TestNode {
             "{when}: {applied:?}"
         );
         let status = found.groups[&GROUP].status();
-        let expected = match applied == APPLIED_BEFORE_SNAPSHOT {
-            true => (1, APPLIED_BEFORE_SNAPSHOT.0),
-            false => (APPLIED_AFTER_SNAPSHOT.0 + 1, APPLIED_AFTER_SNAPSHOT.0),
+        let expected = if applied == APPLIED_BEFORE_SNAPSHOT {
+            (1, APPLIED_BEFORE_SNAPSHOT.0)
+        } else {
+            (APPLIED_AFTER_SNAPSHOT.0 + 1, APPLIED_AFTER_SNAPSHOT.0)
         };
         assert_eq!((status.first, status.last), expected, "{when}");
         assert_eq!(status.applied, applied.0, "{when}");

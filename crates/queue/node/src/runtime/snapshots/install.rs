@@ -52,9 +52,10 @@ pub fn install(
             } => bodies.add(index, extents, bytes, data, &mut import)?,
             Record::End => {}
         }
-        match bodies.helper.should_stop() {
-            true => Err(InstallError::ShuttingDown),
-            false => Ok(()),
+        if bodies.helper.should_stop() {
+            Err(InstallError::ShuttingDown)
+        } else {
+            Ok(())
         }
     })?;
     bodies.write(&mut import)?;
@@ -82,9 +83,10 @@ impl BodyWriter<'_> {
     ) -> Result<(), InstallError> {
         self.pending_bytes += data.len();
         self.pending.push((index, extents, bytes, data));
-        match self.pending_bytes >= WRITE_BATCH_BYTES {
-            true => self.write(import),
-            false => Ok(()),
+        if self.pending_bytes >= WRITE_BATCH_BYTES {
+            self.write(import)
+        } else {
+            Ok(())
         }
     }
 

@@ -185,12 +185,10 @@ async fn stream_snapshot(
 
 /// Returns how long the transfer may go without progress.
 fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
-    match all_is_sent {
-        true => {
-            STALL_TIMEOUT
-                + Duration::from_secs(sent.load(Ordering::Relaxed) / VERIFY_BYTES_PER_SECOND)
-        }
-        false => STALL_TIMEOUT,
+    if all_is_sent {
+        STALL_TIMEOUT + Duration::from_secs(sent.load(Ordering::Relaxed) / VERIFY_BYTES_PER_SECOND)
+    } else {
+        STALL_TIMEOUT
     }
 }
 

@@ -1715,12 +1715,13 @@ impl PendingRelocations {
 /// Checks that this binary supports the group's state machine version.
 fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
     let in_force = queue::Rows::shard(rows).active_version();
-    match in_force <= supported_version {
-        true => Ok(()),
-        false => Err(Error::Recovered(format!(
+    if in_force <= supported_version {
+        Ok(())
+    } else {
+        Err(Error::Recovered(format!(
             "group {group} has come to version {in_force} of the state machine, and this program knows those up to {supported_version}: \
              start the version of postroad that ran here before, or a newer one"
-        ))),
+        )))
     }
 }
 

@@ -455,18 +455,17 @@ fn stop_or_follower_removal_drops_snapshots() {
         }
         assert_eq!(made, 1, "made, and now on its way or offered");
         assert!(!dropped(&cluster));
-        match leaves {
-            false => cluster.handle(0, Input::Stop),
-            true => {
-                let plan = MembershipPlan {
-                    version: 1,
-                    voters: [1, 2].into(),
-                    leader: 1,
-                };
-                cluster.handle(0, Input::Plan(plan));
-                cluster.tick(100);
-                assert!(!cluster.groups[0].members().voters.contains(&3));
-            }
+        if leaves {
+            let plan = MembershipPlan {
+                version: 1,
+                voters: [1, 2].into(),
+                leader: 1,
+            };
+            cluster.handle(0, Input::Plan(plan));
+            cluster.tick(100);
+            assert!(!cluster.groups[0].members().voters.contains(&3));
+        } else {
+            cluster.handle(0, Input::Stop)
         }
         assert!(dropped(&cluster), "leaves: {leaves}");
     }

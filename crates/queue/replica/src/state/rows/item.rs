@@ -147,9 +147,10 @@ impl Row for Recipient {
 
     fn read(from: &mut Reader<'_>) -> Option<Recipient> {
         let address = from.text()?;
-        let result = match from.flag()? {
-            true => Some(RecipientResult::read(from)?),
-            false => None,
+        let result = if from.flag()? {
+            Some(RecipientResult::read(from)?)
+        } else {
+            None
         };
         let (mut dsn, mut unreported_since) = (None, None);
         if !from.is_at_end() {

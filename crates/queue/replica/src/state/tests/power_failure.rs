@@ -56,9 +56,10 @@ fn restore_image(image: &DirImage, dir: &Path) {
 /// Returns the number of random seeds to test. The default is small because opening a real store
 /// takes at least 100 ms.
 fn seed_count() -> u64 {
-    match std::env::var("SIZE").is_ok_and(|size| size == "full") {
-        true => 100,
-        false => 4,
+    if std::env::var("SIZE").is_ok_and(|size| size == "full") {
+        100
+    } else {
+        4
     }
 }
 

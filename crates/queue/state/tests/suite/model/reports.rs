@@ -36,13 +36,12 @@ impl Model {
         let due = about.notice.unwrap_or(about.expires).min(about.expires);
         let holds = report.items.iter().all(|item| {
             let row = self.items.get(&of(item));
-            row.is_some_and(|row| match report.delayed {
-                true => {
+            row.is_some_and(|row| {
+                if report.delayed {
                     matches!(row.state, ModelState::Waiting(_))
                         && !row.delay_notified
                         && self.now >= due
-                }
-                false => {
+                } else {
                     !item.recipients.is_empty()
                         && item.recipients.is_sorted_by(|a, b| a < b)
                         && item.recipients.iter().all(|n| row.unreported.contains(n))

@@ -85,9 +85,10 @@ impl SimulatedNode {
         }
         for _ in 0..dialing {
             assert!(self.next_hop.may_dial(false, now));
-            match is_up {
-                true => self.establish(now),
-                false => self.fail(now),
+            if is_up {
+                self.establish(now)
+            } else {
+                self.fail(now)
             }
         }
         assert_eq!(
