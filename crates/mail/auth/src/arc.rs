@@ -18,6 +18,7 @@ use mail_auth::common::headers::Header;
 use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::common::resolver::ToFqdn;
 use mail_auth::common::verify::{DomainKey, VerifySignature};
+use mail_auth::dkim::Canonicalization;
 use mail_auth::hickory_resolver::TokioResolver;
 use mail_auth::hickory_resolver::config::{ResolveHosts, ResolverConfig};
 use mail_auth::{
@@ -93,6 +94,9 @@ pub enum ArcFailure {
     /// The newest message signature has `l=`, so anyone could append to the body.
     #[error("the end of the body is not signed")]
     BodyLengthLimit,
+    /// The newest message signature does not cover every From field (RFC 6376 section 6.1.1).
+    #[error("a From field is not signed")]
+    UnsignedFrom,
     /// The newest message signature has an `x=` in the past.
     #[error("the message signature has expired")]
     Expired,
@@ -184,9 +188,16 @@ struct Chain {
 
 impl Chain {
     fn new(fields: &[Field<'_>]) -> Result<Chain, ArcFailure> {
+        // Checked before parsing, which allocates a string for each list item.
+        let arc_fields = fields.iter().filter(|field| is_arc(field));
+        if arc_fields.map(|field| field.whole.len()).sum::<usize>() > SIGNED_BYTES_MAX {
+            return Err(ArcFailure::TooLarge);
+        }
         let message = parse(fields)?;
         let newest = message.ams_headers.last().ok_or(ArcFailure::Malformed)?;
-        let signature = newest.header.clone();
+        let mut signature = newest.header.clone();
+        // The copied fields are only for debugging, and would take many times their size.
+        signature.z = Vec::new();
         if signature.l != 0 {
             return Err(ArcFailure::BodyLengthLimit);
         }
@@ -197,9 +208,21 @@ impl Chain {
         if key_names.len() > LOOKUPS_MAX || signature.h.len() > SIGNED_NAMES_MAX {
             return Err(ArcFailure::TooLarge);
         }
+        // Otherwise a second From field could be added above the signed one.
+        let signed_names = signature.h.iter();
+        let signed_froms = signed_names.filter(|name| name.eq_ignore_ascii_case("from"));
+        let froms = fields.iter().filter(|field| field.is(b"from")).count();
+        if signed_froms.count() < froms.max(1) {
+            return Err(ArcFailure::UnsignedFrom);
+        }
         let mut header = Vec::new();
         for field in fields {
             if is_arc(field) || signature.h.iter().any(|name| field.is(name.as_bytes())) {
+                // The library hashes the trimmed name, so it would miss whitespace before the colon.
+                let is_padded = field.whole.get(field.name.len()) != Some(&b':');
+                if is_padded && signature.ch == Canonicalization::Simple {
+                    return Err(ArcFailure::Malformed);
+                }
                 if header.len() + field.whole.len() > SIGNED_BYTES_MAX {
                     return Err(ArcFailure::TooLarge);
                 }
@@ -256,8 +279,8 @@ fn parse<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailur
         field: &Field<'a>,
         parse: fn(&[u8]) -> mail_auth::Result<T>,
     ) -> Result<Header<'a, T>, ArcFailure> {
-        // The library accepts repeated tags. The results field is not a tag list.
-        if !field.is(RESULTS) && Tags::parse(&String::from_utf8_lossy(field.value)).is_err() {
+        // The results field is not a tag list.
+        if !field.is(RESULTS) && !has_valid_tags(&String::from_utf8_lossy(field.value)) {
             return Err(ArcFailure::Malformed);
         }
         Ok(Header {
@@ -285,6 +308,20 @@ fn parse<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailur
     message.ams_headers.sort_by_key(|field| field.header.i);
     message.aar_headers.sort_by_key(|field| field.header.i);
     Ok(message)
+}
+
+/// Rejects tag lists that the library would accept: repeated tags, no `a=`, an instance outside 1
+/// to 50 (RFC 8617 section 4.2.1), and an `l=` or `x=` that is not a number.
+fn has_valid_tags(value: &str) -> bool {
+    let Ok(tags) = Tags::parse(value) else {
+        return false;
+    };
+    let is_number = |name| {
+        tags.get(name)
+            .is_none_or(|text| text.parse::<u64>().is_ok())
+    };
+    let instance = tags.get("i").and_then(|text| text.parse::<u8>().ok());
+    matches!(instance, Some(1..=50)) && tags.get("a").is_some() && is_number("l") && is_number("x")
 }
 
 /// Returns the name under which the library asks for a signature's key, and the validated DNS name.

@@ -32,7 +32,7 @@ impl<'a> Tags<'a> {
         Ok(Tags(tags))
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&'a str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&'a str> {
         self.0.get(name).copied()
     }
 

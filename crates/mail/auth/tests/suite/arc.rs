@@ -169,6 +169,19 @@ async fn tampering_fails_with_a_reason() {
         ("s=rsa", "s=a..b", Malformed),
         (signature, &format!("{signature} l=5;"), BodyLengthLimit),
         (signature, &format!("{signature} x=5;"), Expired),
+        (signature, &format!("{signature} x=soon;"), Malformed),
+        (signature, "ARC-Message-Signature: i=4294967298;", Malformed),
+        ("a=rsa-sha256;", "", Malformed),
+        (
+            "ARC-Seal:",
+            "From: ceo@shop.example\r\nARC-Seal:",
+            UnsignedFrom,
+        ),
+        (
+            signature,
+            &format!("{signature} z={};", "a|".repeat(40_000)),
+            TooLarge,
+        ),
     ] {
         assert!(message.contains(from), "{from} in {message}");
         let results = world.verify_forwarded(&message.replacen(from, to, 1)).await;
