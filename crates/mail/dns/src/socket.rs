@@ -1,11 +1,14 @@
-//! The UDP socket that hickory sends queries through. It closes two gaps of hickory's own:
+//! The UDP socket that hickory sends queries through. It closes three gaps of hickory's own:
 //!
 //! - hickory does not connect its sockets, so it misses ICMP errors and waits for the full timeout
 //!   when no server is listening.
 //! - hickory discards responses without a question section and fails on those cut mid-record.
+//! - hickory binds another socket for each retransmission. Each would take a file descriptor and
+//!   give a forged response one more port to hit.
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use hickory_resolver::proto::op::{Header, Message, Query};
 use hickory_resolver::proto::serialize::binary::BinDecodable;
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
+use tokio::sync::OnceCell;
 
 type IoFuture<T> = std::pin::Pin<Box<dyn Send + Future<Output = io::Result<T>>>>;
 
@@ -26,13 +30,19 @@ type IoFuture<T> = std::pin::Pin<Box<dyn Send + Future<Output = io::Result<T>>>>
 pub(crate) struct QueryRuntime {
     tokio: TokioRuntimeProvider,
     query: Query,
+    /// The one socket that all transmissions of the query use.
+    socket: Arc<OnceCell<Arc<UdpSocket>>>,
 }
 
 impl QueryRuntime {
     /// Creates a runtime whose sockets expect responses to `query`.
     pub(crate) fn new(query: Query) -> QueryRuntime {
         let tokio = TokioRuntimeProvider::new();
-        QueryRuntime { tokio, query }
+        QueryRuntime {
+            tokio,
+            query,
+            socket: Arc::default(),
+        }
     }
 }
 
@@ -56,10 +66,14 @@ impl RuntimeProvider for QueryRuntime {
     }
 
     fn bind_udp(&self, local: SocketAddr, server: SocketAddr) -> IoFuture<QuerySocket> {
-        let query = self.query.clone();
+        let (query, shared) = (self.query.clone(), self.socket.clone());
         Box::pin(async move {
-            let socket = UdpSocket::bind(local).await?;
-            socket.connect(server).await?;
+            let connect = || async {
+                let socket = UdpSocket::bind(local).await?;
+                socket.connect(server).await?;
+                io::Result::Ok(Arc::new(socket))
+            };
+            let socket = shared.get_or_try_init(connect).await?.clone();
             Ok(QuerySocket { socket, query })
         })
     }
@@ -67,7 +81,7 @@ impl RuntimeProvider for QueryRuntime {
 
 /// A connected UDP socket for one query.
 pub(crate) struct QuerySocket {
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     query: Query,
 }
 

@@ -133,6 +133,18 @@ async fn lost_query_is_retransmitted_before_the_timeout() {
 }
 
 #[tokio::test]
+async fn retransmission_uses_the_same_port() {
+    let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let resolver = Resolver::with_name_servers(&[server.local_addr().unwrap()]).unwrap();
+    let lookup = tokio::spawn(async move { resolver.mx("shop.example").await });
+    let mut packet = [0; 512];
+    let (_, first) = server.recv_from(&mut packet).await.unwrap();
+    let (_, second) = server.recv_from(&mut packet).await.unwrap();
+    lookup.abort();
+    assert_eq!(first, second);
+}
+
+#[tokio::test]
 async fn closed_port_is_reported_instead_of_a_timeout() {
     // A socket that is connected to itself keeps its port and refuses all other senders.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
