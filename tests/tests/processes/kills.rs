@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::check_delivery::KilledNode;
+use harness::process::judge::KilledNode;
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
 
